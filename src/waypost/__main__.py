@@ -1,4 +1,4 @@
-"""``python -m waypost`` is ``waypost``."""
+"""Entry point for ``python -m waypost``."""
 
 import sys
 

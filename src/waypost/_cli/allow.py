@@ -1,6 +1,7 @@
-"""``waypost allow``, ``rotate``, ``revoke`` and ``secure``: who may do what.
+"""The access control commands: ``waypost allow``, ``rotate``, ``revoke`` and ``secure``.
 
-A token is drawn here and printed once.  The registry gets its hash, so nobody can ask for it later.
+Tokens are generated locally and printed once. The registry receives only their hashes, so a token
+cannot be retrieved later.
 """
 
 import secrets
@@ -33,9 +34,9 @@ from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _MODES: Final = {
-    "open": "open, not enforced: everybody may do everything",
-    "mixed": "mixed: nodes prove who they are, and clients still need no token",
-    "enforced": "enforced: everybody needs a token",
+    "open": "open (any client can read and change everything)",
+    "mixed": "mixed (nodes authenticate each other, but clients do not need a token yet)",
+    "enforced": "enforced (every client needs a token)",
 }
 
 
@@ -47,29 +48,39 @@ _token_file = click.option(
     "--token-file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Take the token in FILE instead of a new one, as 'openssl rand -hex 32' makes one.",
+    help="Use the token in FILE instead of generating one. You can create a suitable token "
+    "with 'openssl rand -hex 32'.",
 )
 
 
-@click.command(short_help="Let a service or a person in, and print its token.")
+@click.command(short_help="Create an identity and print its token.")
 @click.argument("name", required=False)
-@_grant("register", "Let it register this service; 'test-*' stands for all that begin so.")
-@_grant("resolve", "Let it see the instances of this service; '*' stands for all.")
-@_grant("operate", "Let it drain and remove instances of this service, whoever registered them.")
-@_grant("keys", "Let it read, write and lock this key; 'ci/' stands for all below it.", "KEY")
-@_grant("keys-read", "Let it read this key.", "KEY")
-@click.option("--admin", is_flag=True, help="Let it do everything, and decide what others may do.")
+@_grant("register", "Allow registering this service. A pattern such as 'test-*' matches by prefix.")
+@_grant("resolve", "Allow resolving this service. Use '*' for all services.")
+@_grant("operate", "Allow draining and removing any instance of this service.")
+@_grant(
+    "keys",
+    "Allow reading, writing and locking this key. A prefix such as 'ci/' covers all keys under it.",
+    "KEY",
+)
+@_grant("keys-read", "Allow reading this key.", "KEY")
 @click.option(
-    "--expires", type=duration, metavar="TIME", help="End the token after this time: 720h."
+    "--admin", is_flag=True, help="Grant all permissions, including managing other identities."
+)
+@click.option(
+    "--expires",
+    type=duration,
+    metavar="TIME",
+    help="Expire the token after this duration, such as 720h.",
 )
 @click.option(
     "--certificate-name",
     metavar="URI|HOST",
-    help="Instead of a token, take xDS clients whose certificate from 'serve --client-ca' has this "
-    "name, such as a SPIFFE id.",
+    help="Authenticate xDS clients by this certificate name, such as a SPIFFE ID, instead of "
+    "by token. The certificate must be signed by the CA in 'serve --client-ca'.",
 )
-@click.option("--replace", is_flag=True, help="Change an identity that exists.")
-@click.option("--list", "lists", is_flag=True, help="Show who may do what, and change nothing.")
+@click.option("--replace", is_flag=True, help="Replace the permissions of an existing identity.")
+@click.option("--list", "lists", is_flag=True, help="List all identities and their permissions.")
 @_token_file
 @server_option
 @json_option
@@ -88,18 +99,18 @@ def allow(
     token_file: Path | None,
     server: str,
 ) -> int | None:
-    """Let NAME use the registry, and print what its programs need: WAYPOST=TOKEN@HOST:PORT.
+    """Create the identity NAME and print its connection string, WAYPOST=TOKEN@HOST:PORT.
 
-    Without further options it may register the service NAME and see all services.  Repeated with
-    the same options, it changes nothing.  The token is shown only now.
+    By default, the identity can register the service NAME and resolve all services. The token is
+    shown only once. Running the command again with the same options has no effect.
 
-    NAME may be 'anyone', for all who have no token, 'local', for those of them on the node's own
-    machine, or 'dns', for whoever asks by DNS.
+    Three names are special: 'anyone' applies to all clients without a token, 'local' to clients
+    without a token on the node's machine, and 'dns' to DNS clients.
     """
     if lists == bool(name):
-        raise click.UsageError("give the NAME of who is to be let in, or --list")
+        raise click.UsageError("Specify either the NAME of an identity or --list.")
     if not name:
-        return run(_list(server), "ask who may do what", server)
+        return run(_list(server), "list the identities", server)
     validate_identity_name(name)
     grants = Grants(register, resolve, operate, keys, keys_read, admin)
     if grants == Grants():
@@ -111,12 +122,12 @@ def allow(
     request = AccessRequest("allow", name, grants, sha256, round((expires or 0) * 1000), replace)
     return run(
         _allow(server, request, token, is_new=not (token_file or certificate_name)),
-        f"allow {name}",
+        f"create the identity {name}",
         server,
     )
 
 
-@click.command(short_help="Give an identity another token.")
+@click.command(short_help="Issue a new token for an identity.")
 @click.argument("name")
 @click.option(
     "--old",
@@ -124,53 +135,55 @@ def allow(
     default="24h",
     show_default=True,
     metavar="TIME",
-    help="How long its earlier tokens go on working.",
+    help="How long the previous tokens remain valid.",
 )
 @_token_file
 @server_option
 @json_option
 def rotate(name: str, old: float, token_file: Path | None, server: str) -> int | None:
-    """Give NAME another token, and print it.  What it has registered stays."""
+    """Issue and print a new token for the identity NAME. Its instances stay registered."""
     token = _token_from(token_file)
     request = AccessRequest("rotate", name, sha256=sha256_of(token), ms=round(old * 1000))
-    return run(_rotate(server, request, token), f"rotate {name}", server)
+    return run(_rotate(server, request, token), f"rotate the token of {name}", server)
 
 
-@click.command(short_help="End an identity, and what it has registered.")
+@click.command(short_help="Revoke an identity and deregister its instances.")
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask first.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @server_option
 @json_option
 def revoke(name: str, yes: bool, server: str) -> int | None:
-    """End the tokens of NAME, its connections and the instances that they keep registered."""
+    """Revoke the identity NAME, close its connections and deregister their instances."""
     return run(_revoke(server, name, confirm=not yes), f"revoke {name}", server)
 
 
-@click.command(short_help="Secure an open registry while it runs.")
-@click.option("--enforce", is_flag=True, help="Ask everybody for a token.")
-@click.option("--back", is_flag=True, help="Go back one step: to mixed, and from there to open.")
-@click.option("--anyway", is_flag=True, help="Go on even if that locks clients out.")
+@click.command(short_help="Enable authentication on a running registry.")
+@click.option("--enforce", is_flag=True, help="Require a token from every client.")
+@click.option(
+    "--back", is_flag=True, help="Go back one step, from enforced to mixed or from mixed to open."
+)
+@click.option("--anyway", is_flag=True, help="Proceed even if some clients would be locked out.")
 @server_option
 @json_option
 def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
-    """Secure an open registry in three steps, without downtime.
+    """Enable authentication on an open registry in three steps, without downtime.
 
     \b
-        waypost secure              # mixed: nodes prove who they are, and clients may
-        waypost allow orders        # for each service; 'waypost status' says who is left
-        waypost secure --enforce    # clients must
+        waypost secure              # authenticate nodes; client tokens are optional
+        waypost allow orders        # repeat for each client listed by 'waypost status'
+        waypost secure --enforce    # require a token from every client
 
-    The first step sends a new secret to the nodes over their plain connections.  To avoid that,
-    restart each node with --secret-file first, and give this command the same option.
+    The first step sends a new cluster secret to the nodes in plaintext. To avoid that, restart each
+    node with --secret-file first, and pass the same option to this command.
     """
     if enforce and back:
-        raise click.UsageError("--enforce and --back exclude each other: leave one out")
+        raise click.UsageError("--enforce and --back are mutually exclusive.")
     request = AccessRequest(
         "enforce" if enforce else "open" if back else "secure",
         anyway=anyway,
         sends_secret=not is_given("secret_file"),
     )
-    return run(_secure(server, request), "change who may do what", server)
+    return run(_secure(server, request), "change the authentication mode", server)
 
 
 def _token_from(file: Path | None) -> str:
@@ -184,7 +197,7 @@ def _token_from(file: Path | None) -> str:
 async def _allow(server: str, request: AccessRequest, token: str, *, is_new: bool) -> int:
     if is_new:
         known = await request_access(server, AccessRequest("list", request.name))
-        if known.identities:  # it keeps the tokens that it has
+        if known.identities:  # An existing identity keeps its tokens.
             request, token = msgspec.structs.replace(request, sha256=b""), ""
     state = await request_access(server, request)
     if token and is_new:
@@ -192,11 +205,11 @@ async def _allow(server: str, request: AccessRequest, token: str, *, is_new: boo
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
-    more = f": 'waypost rotate {request.name}' makes it another token" if is_hidden else ""
-    if token:  # his own, which is not repeated
-        more = f": give it WAYPOST={connection_string_for('TOKEN', server, state)}"
+    more = f" Run 'waypost rotate {request.name}' to issue a new token." if is_hidden else ""
+    if token:  # The user supplied the token, so print a placeholder instead.
+        more = f" Its clients connect with WAYPOST={connection_string_for('TOKEN', server, state)}"
     _report(
-        f"{request.name}: {changed}{more}",
+        f"Identity {request.name} is {changed}.{more}",
         changed,
         request.name,
         registry=connection_string_for("", server, state),
@@ -214,10 +227,12 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
     state = await request_access(server, AccessRequest("list", name))
     count = sum(each.instances for each in state.identities)
     if confirm and count and sys.stdin.isatty():
-        click.confirm(f"{name} has {count} live instances, which go with it. Go on?", abort=True)
+        click.confirm(
+            f"Revoking {name} also deregisters its {count} instances. Continue?", abort=True
+        )
     state = await request_access(server, AccessRequest("revoke", name))
     _report(
-        f"{name}: revoked, and {state.outcome} instances with it",
+        f"Revoked {name} and deregistered {state.outcome} instances.",
         "revoked",
         name,
         instances=state.outcome,
@@ -228,14 +243,14 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
 async def _secure(server: str, request: AccessRequest) -> int:
     state = await request_access(server, request)
     if output.is_for_people():
-        echo(f"The registry is {_MODES[state.mode]}.")
+        echo(f"The authentication mode is {_MODES[state.mode]}.")
         if state.sent_to:
             echo(
-                f"Its secret went to {', '.join(state.sent_to)} in clear: whoever has read that "
-                "traffic is an admin now."
+                f"The cluster secret was sent to {', '.join(state.sent_to)} in plaintext. Anyone "
+                "who captured that traffic has admin access."
             )
         elif request.operation == "secure":
-            echo("Its secret did not cross the network.")
+            echo("The cluster secret was not sent over the network.")
     else:
         output.print_json(
             {
@@ -261,13 +276,16 @@ async def _list(server: str) -> int:
 
 
 def connection_string_for(token: str, server: str, state: AccessState) -> str:
-    """The connection string with a token, for other machines."""
+    """Build a connection string with the token and the addresses that other machines can use."""
     addresses = state.addresses or parse_connection_string(server).addresses
     return connection_text(token, addresses, state.fingerprint)
 
 
 def _print_token(name: str, token: str, server: str, state: AccessState) -> None:
-    """Print what a program needs; also into a pipe or a file, since both are good places for it."""
+    """Print the connection string as a variable assignment, unless ``--json`` was passed.
+
+    Pipes and files get the same format as terminals, so the output works as an environment file.
+    """
     text = connection_string_for(token, server, state)
     if output.is_json_chosen():
         output.print_json({"name": name, "waypost": text})
@@ -283,8 +301,9 @@ def _report(words: str, event: str, name: str, **details: object) -> None:
 
 
 def _print_state(state: AccessState) -> None:
-    headings = ("NAME", "MAY", "TOKENS", "ENDS", "INSTANCES")
-    output.print_table(headings, [_row(each) for each in state.identities], _MODES[state.mode])
+    headings = ("NAME", "PERMISSIONS", "TOKENS", "EXPIRES", "INSTANCES")
+    note = f"The authentication mode is {_MODES[state.mode]}."
+    output.print_table(headings, [_row(view) for view in state.identities], note)
 
 
 def _row(view: IdentityView) -> list[str]:

@@ -1,4 +1,4 @@
-"""``waypost audit``: who changed what."""
+"""The ``waypost audit`` command, which reads and compares audit trails."""
 
 import contextlib
 import hashlib
@@ -19,27 +19,32 @@ from waypost._protocol.json_views import audit_line_view
 _ASIDE = ("what", "refused")
 
 
-@click.command(short_help="Show who changed what.")
+@click.command(short_help="Show the audit trail.")
 @click.option(
     "--since",
     type=duration,
     default="1h",
     show_default=True,
     metavar="TIME",
-    help="From so long ago on: 30m, 24h, 7d.",
+    help="How far back to read, such as 30m, 24h or 7d.",
 )
-@click.option("--by", metavar="NAME", help="Only what this identity changed.")
-@click.option("--seen", is_flag=True, help="Show this node's log-ins, refusals and reads of keys.")
-@click.option("--compare", is_flag=True, help="Tell whether all nodes have the same trail.")
+@click.option("--by", metavar="NAME", help="Only show the entries of this identity.")
+@click.option(
+    "--seen",
+    is_flag=True,
+    help="Show the node's access log instead: logins, denied requests and key reads.",
+)
+@click.option("--compare", is_flag=True, help="Check that all nodes have the same audit trail.")
 @server_option
 @json_option
 def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) -> int | None:
-    """Show who changed what, from the audit trail of one node.
+    """Show the audit trail of one node.
 
-    It has each write that came with a token, and all writes once tokens are asked for.
+    The trail records every write made with a token. Once authentication is enforced, it records all
+    writes.
 
     \b
-    Exit codes: 0 shown, 5 the trails that were compared differ.
+    Exit codes: 0 success, 5 --compare found differences.
     """
     ago_ms = round(since * 1000)
     kind = wire.SIGHTINGS if seen else wire.AUDIT
@@ -64,8 +69,8 @@ async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
             else:
                 click.echo(visible_json(text))
     if output.is_for_people():
-        last = "TIMES" if kind == wire.SIGHTINGS else "REFUSED"
-        output.print_table(("TIME", "BY", "FROM", "PROTOCOL", "WHAT", "ABOUT", last), rows)
+        last = "COUNT" if kind == wire.SIGHTINGS else "ERROR"
+        output.print_table(("TIME", "ACTOR", "ADDRESS", "PROTOCOL", "EVENT", "DETAILS", last), rows)
     return exits.OK
 
 
@@ -75,7 +80,7 @@ def _shown(did: dict[str, object]) -> tuple[str, str, str]:
 
 
 async def _compare(ago_ms: int, server: str) -> int:
-    """Name the revisions at which a node has other lines than most nodes, or none."""
+    """Report the revisions at which a node's audit trail differs from the majority."""
     registry = parse_connection_string(server)
     cluster = await request_cluster(server, wire.ClusterRequest("status"))
     trails: dict[str, dict[int, bytes]] = {}
@@ -83,9 +88,11 @@ async def _compare(ago_ms: int, server: str) -> int:
         if member.role != "away":
             addresses = [member.address] if member.address else registry.addresses
             node = connection_text(registry.token, addresses, registry.fingerprint)
-            await request_access(node, wire.AccessRequest("list"))  # for which it has to catch up
+            # This request makes the node catch up with the log first.
+            await request_access(node, wire.AccessRequest("list"))
             trails[member.name] = await _digests(node, ago_ms)
-    # The nodes were asked at different times, so their trails begin at different revisions.
+    # Each node is queried at a slightly different time, so the trails can start at different
+    # revisions. Compare only the range that they have in common.
     first = max(min(trail, default=0) for trail in trails.values())
     differing: dict[str, list[int]] = {name: [] for name in trails}
     for revision in sorted(
@@ -105,19 +112,22 @@ async def _compare(ago_ms: int, server: str) -> int:
             )
             for name, found in differing.items()
         ]
-        note = f"revisions {first} to {cluster.commit}; a node also lacks what it got as a snapshot"
-        output.print_table(("NODE", "BEGINS AT", "DIFFERENCES", "AT REVISIONS"), rows, note)
+        note = (
+            f"Compared revisions {first} to {cluster.commit}. A node has no audit entries for "
+            "revisions that it received in a snapshot."
+        )
+        output.print_table(("NODE", "FIRST REVISION", "DIFFERENCES", "AT REVISIONS"), rows, note)
     else:
         output.print_json({"first": first, "last": cluster.commit, "differing": differing})
     return exits.NOT_AS_WANTED if any(differing.values()) else exits.OK
 
 
 async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
-    """A hash of the lines of each revision."""
+    """Return a hash of the audit entries of each revision."""
     found: dict[int, bytes] = {}
     async for chunk in read_audit(server, ago_ms):
         for text in chunk.splitlines():
-            with contextlib.suppress(ValueError, KeyError):  # a damaged line shows as a missing one
+            with contextlib.suppress(ValueError, KeyError):  # Treat a corrupt line as missing.
                 revision = json.loads(text)["revision"]
                 found[revision] = hashlib.sha256(found.get(revision, b"") + text).digest()
     return found

@@ -1,4 +1,4 @@
-"""``waypost ca``: the certificate by which other people's clients know this registry."""
+"""The ``waypost ca`` command, which prints the registry's CA certificate."""
 
 import click
 
@@ -8,26 +8,26 @@ from waypost._client.admin import read_certificate
 from waypost.errors import Invalid
 
 
-@click.command(short_help="Print the certificate that HTTPS clients need.")
+@click.command(short_help="Print the CA certificate for HTTPS clients.")
 @server_option
 def ca(server: str) -> int | None:
-    """Print the certificate by which clients of HTTPS and xDS know this registry.
+    """Print the CA certificate that HTTPS and xDS clients use to verify this registry.
 
     \b
         waypost ca > waypost.pem
         curl --cacert waypost.pem https://10.0.0.1:8501/v1/catalog/services
 
-    It is no secret, and stays the same as long as the cluster's secret does.
+    The certificate is public. It changes only when the cluster secret is rotated.
     """
-    return run(_fetch_certificate(server), "ask for the certificate", server)
+    return run(_fetch_certificate(server), "fetch the CA certificate", server)
 
 
 async def _fetch_certificate(server: str) -> None:
     certificate = await read_certificate(server)
     if not certificate:
         raise Invalid(
-            "certificate: this registry has no secret, so it has none: run 'waypost secure', or "
-            "start its nodes with --secret-file",
+            "This registry has no CA certificate because it has no cluster secret. Run 'waypost "
+            "secure', or start its nodes with --secret-file.",
             field="certificate",
         )
     click.echo(certificate, nl=False)

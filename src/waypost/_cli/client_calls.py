@@ -1,6 +1,6 @@
-"""How a command asks a registry, and how it reports a failure.
+"""Helpers for commands that connect to a registry.
 
-A failure is one line that names what was asked, the registry, and what to do next.
+A failure is reported as one line with the attempted action, the registry address and the error.
 """
 
 import functools
@@ -29,9 +29,11 @@ Work = Coroutine[Any, Any, int | None]
 
 
 def client_command(what: str) -> Callable[[Callable[..., Work]], Callable[..., int | None]]:
-    """Make a command of a coroutine that takes a ``waypost.Registry`` before its arguments.
+    """Return a decorator that turns a coroutine function into a command callback.
 
-    ``what`` completes the sentence "cannot ..." and may name the command's arguments in braces.
+    The function receives a connected ``waypost.Registry`` as its first argument. ``what`` describes
+    the action for error messages. It completes the sentence "Cannot ..." and can refer to the
+    command's arguments in braces.
     """
 
     def decorate(use: Callable[..., Work]) -> Callable[..., int | None]:
@@ -59,11 +61,14 @@ async def _connected(
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
-    """The service or the instance that was probably meant, as the end of a sentence."""
+    """Return a hint to append to an unknown-service or unknown-instance error, if there is one."""
     if instance_id and core_of(registry).site_names:
         for record in (await registry.resolve(service, health="any")).records:
             if record.site and record.instance.id == instance_id:
-                return f"; it is registered at site {record.site}: name a node there with --server"
+                return (
+                    f" The instance is registered at site {record.site}. Use --server to "
+                    "connect to a node at that site."
+                )
     services = {each.shown_service for each in (await registry.services()).services}
     if service not in services:
         return did_you_mean(service, services)
@@ -72,7 +77,7 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
 
 
 def run(work: Work, what: str, server: str) -> int | None:
-    """Run what asks the registry at ``server``; returns its exit code, or that of its failure."""
+    """Run a command's coroutine, report any ``WaypostError``, and return the exit code."""
     import asyncio
 
     try:
@@ -80,11 +85,11 @@ def run(work: Work, what: str, server: str) -> int | None:
     except WaypostError as error:
         return report_failure(error, what, server)
     except BrokenPipeError:
-        return PIPE_CLOSED  # whoever read the output has had enough
+        return PIPE_CLOSED  # The reader closed the pipe, as `head` does.
 
 
 def report_failure(error: WaypostError, what: str, server: str) -> int:
-    """Print on stderr what failed; returns the exit code."""
+    """Print an error to stderr and return the matching exit code."""
     server = without_token(server)
     if is_json_chosen():
         import json
@@ -102,12 +107,12 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
             report["retry_after"] = error.retry_after
         click.echo(visible_json(json.dumps({"error": report})), err=True)
     else:
-        warn(f"cannot {what} at {server}: {error.message}")
+        warn(f"Cannot {what} at {server}. {error.message}")
     return exit_code_of(error)
 
 
 def log_warnings() -> None:
-    """Print the warnings of the client library on stderr."""
+    """Send the client library's warnings to stderr."""
     import logging
 
     from waypost._cli.serve.log import OneLine
@@ -118,7 +123,7 @@ def log_warnings() -> None:
 
 
 def log_events() -> None:
-    """From now on, also print when the connection is lost and when it is back."""
+    """Also log informational events, such as disconnects and reconnects."""
     import logging
 
     logging.getLogger("waypost").setLevel(logging.INFO)

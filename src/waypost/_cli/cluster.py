@@ -1,6 +1,6 @@
-"""``waypost cluster``: the members, and how they are changed while the registry is running.
+"""The ``waypost cluster`` commands, which inspect and reconfigure a running cluster.
 
-Every change prints the members as they are after it, and is over when it prints.
+Commands that change the membership wait for the change to complete and then print the members.
 """
 
 import sys
@@ -40,12 +40,13 @@ _STYLES: Final = {
 }
 
 
-@click.group(short_help="Show the members, and change them.")
+@click.group(short_help="Inspect and change the cluster membership.")
 def cluster() -> None:
-    """Show the members of a registry, and change them or their engine while it runs.
+    """Inspect a running cluster, or change its members or consensus engine.
 
-    Any node may be asked: it tells the leader.  A node that is to be added is started first, with
-    'waypost serve --join'; it becomes a member by itself, unless it was started with --learner.
+    You can connect to any node, because requests are forwarded to the leader. To add a node, start
+    it with 'waypost serve --join'. It becomes a voting member automatically, unless you also pass
+    --learner.
     """
 
 
@@ -54,13 +55,15 @@ cluster.add_command(recover)
 
 @cluster.command("secret")
 def secret() -> None:
-    """Draw a secret for a new cluster: put it into a file on each machine.
+    """Generate a secret for a new cluster.
+
+    Save the secret to a file and copy the file to each machine.
 
     \b
         waypost cluster secret > waypost.secret
         waypost serve --secret-file waypost.secret --name a --cluster a=…,b=…,c=…
 
-    Whoever has it can add a node, and so read and change everything.
+    Keep the secret private. Anyone who has it can add a node and read or change all data.
     """
     output.print_line(generate_cluster_secret())
 
@@ -70,10 +73,11 @@ def secret() -> None:
 @server_option
 @json_option
 def invite(name: str, server: str) -> int | None:
-    """Let one machine join within an hour: print what it needs after 'serve --join'.
+    """Create an invite for a new node.
 
-    With NAME, only a node of that name can use it.  Until it is spent, an invite is worth as much
-    as the token of an admin.
+    Pass the invite to 'waypost serve --join'. It can be used once and expires after an hour. If you
+    specify NAME, only a node with that name can use it. Protect an unused invite like an admin
+    token.
     """
     if name:
         validate_member_name(name)
@@ -94,7 +98,7 @@ def invite(name: str, server: str) -> int | None:
         else:
             echo(connection_string)
 
-    return run(send_request(), "make an invite", server)
+    return run(send_request(), "create an invite", server)
 
 
 @cluster.command("rotate")
@@ -102,30 +106,46 @@ def invite(name: str, server: str) -> int | None:
     "--to",
     type=click.Path(exists=True, dir_okay=False),
     metavar="FILE",
-    help="The new secret, from 'waypost cluster secret'.  [default: a node draws it]",
+    help="A file with the new secret, created by 'waypost cluster secret'. [default: generate one]",
 )
-@click.option("--without", multiple=True, metavar="NAME", help="Shut this member out for good.")
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="NAME",
+    help="Permanently exclude this member from the cluster.",
+)
 @click.option(
     "--with",
     "learners",
     multiple=True,
     metavar="NAME",
-    help="Give it to this learner, too; all others are shut out.",
+    help="Also send the new secret to this learner. All other learners are excluded.",
 )
-@click.option("--finish", is_flag=True, help="End what has only the previous fingerprint.")
+@click.option(
+    "--finish",
+    is_flag=True,
+    help="Complete the rotation. Clients that still use the old fingerprint stop working.",
+)
 @server_option
 @json_option
 def rotate(
     to: str | None, without: tuple[str, ...], learners: tuple[str, ...], finish: bool, server: str
 ) -> int | None:
-    """Give the cluster another secret, so that the old one makes nobody a node or an admin.
+    """Replace the cluster secret.
 
-    Clients go on with the old fingerprint and certificate until a second call with --finish.
+    The old secret no longer authenticates nodes or admins. Clients can keep using the old
+    fingerprint and CA certificate until you run this command again with --finish.
     """
     if finish and (to or without or learners):
-        raise click.UsageError("--finish is a step of its own: rotate first")
+        raise click.UsageError(
+            "--finish cannot be combined with --to, --with or --without. Rotate the secret "
+            "first, then run the command again with only --finish."
+        )
     if is_given("secret_file") and not (to or finish):
-        raise click.UsageError("that secret is about to end, so name the next one with --to FILE")
+        raise click.UsageError(
+            "The secret in --secret-file stops working after the rotation. Provide the new "
+            "secret with --to FILE."
+        )
     secret = read_cluster_secret(to).text if to else ""
     request = AccessRequest(
         "finish-rotation" if finish else "rotate-secret",
@@ -138,19 +158,23 @@ def rotate(
         if not finish and sys.stdin.isatty():
             for each in (await request_cluster(server, ClusterRequest("status"))).members:
                 stays = each.name not in without if each.votes else each.name in learners
-                warn(f"{each.name} at {each.address} {'gets it' if stays else 'is shut out'}")
-            click.confirm("Hand out a new secret?", abort=True, err=True)
+                warn(
+                    f"Node {each.name} at {each.address} will "
+                    f"{'get the secret' if stays else 'be excluded'}."
+                )
+            click.confirm("Rotate the cluster secret?", abort=True, err=True)
         state = await request_access(server, request)
         if not output.is_for_people():
             output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
         elif finish:
-            echo(f"Only lines that end in #{state.fingerprint} work now.")
+            echo(f"Only connection strings that end in #{state.fingerprint} work from now on.")
         else:
             echo(
-                f"The new secret is at {', '.join(['this node', *state.sent_to])}, in "
-                "keys/cluster-secret: back it up.",
-                f"Let the lines of all clients end in #{state.fingerprint}, hand out 'waypost ca' "
-                "anew, and then run 'waypost cluster rotate --finish'.",
+                "The new secret is stored in keys/cluster-secret on "
+                f"{', '.join(['this node', *state.sent_to])}. Back it up.",
+                f"Update all connection strings to end in #{state.fingerprint}, distribute the "
+                "new certificate from 'waypost ca', and then run 'waypost cluster rotate "
+                "--finish'.",
             )
 
     return run(send_request(), "rotate the secret", server)
@@ -160,12 +184,12 @@ def rotate(
 @server_option
 @json_option
 def status(server: str) -> int | None:
-    """Show the members, who leads, and how far each holds the log.
+    """Show the members, their roles and their replication lag.
 
     \b
-    Exit codes: 0 the node that was asked takes writes, 5 it does not, and says why.
+    Exit codes: 0 the node accepts writes, 5 it does not (the reason is printed).
     """
-    return _run_operation(server, "ask for the members", "status")
+    return _run_operation(server, "get the cluster status", "status")
 
 
 @cluster.command("add")
@@ -173,7 +197,7 @@ def status(server: str) -> int | None:
 @server_option
 @json_option
 def add(name: str, server: str) -> int | None:
-    """Let a learner vote."""
+    """Promote the learner NAME to a voting member."""
     return _run_operation(server, f"add {name}", "add", name=name)
 
 
@@ -182,7 +206,10 @@ def add(name: str, server: str) -> int | None:
 @server_option
 @json_option
 def remove(name: str, server: str) -> int | None:
-    """Take a member out; if it led, another one leads."""
+    """Remove the member NAME from the cluster.
+
+    If NAME is the leader, another member takes over.
+    """
     return _run_operation(server, f"remove {name}", "remove", name=name)
 
 
@@ -192,8 +219,8 @@ def remove(name: str, server: str) -> int | None:
 @server_option
 @json_option
 def replace(name: str, other: str, server: str) -> int | None:
-    """Put a learner in the place of a member, in one step."""
-    return _run_operation(server, f"replace {name} by {other}", "replace", name=name, other=other)
+    """Replace the member NAME with the learner OTHER in a single step."""
+    return _run_operation(server, f"replace {name} with {other}", "replace", name=name, other=other)
 
 
 @cluster.command("transfer")
@@ -201,35 +228,51 @@ def replace(name: str, other: str, server: str) -> int | None:
 @server_option
 @json_option
 def transfer(name: str, server: str) -> int | None:
-    """Let another member lead: NAME, or the one that holds most of the log."""
+    """Transfer leadership to another member.
+
+    Without NAME, the member with the most up-to-date log becomes the leader.
+    """
     return _run_operation(server, "transfer leadership", "transfer", name=name)
 
 
 @cluster.command("switch")
-@click.option("--engine", required=True, type=Word(["raft", "paxos", "etcd"]))
 @click.option(
-    "--etcd", "endpoints", metavar="URL[,URL]", help="With 'etcd': where that is, http://host:port."
+    "--engine",
+    required=True,
+    type=Word(["raft", "paxos", "etcd"]),
+    help="The consensus engine to switch to.",
+)
+@click.option(
+    "--etcd",
+    "endpoints",
+    metavar="URL[,URL]",
+    help="The etcd endpoints, as http://HOST:PORT. Required with --engine etcd.",
 )
 @click.option(
     "--etcd-prefix",
     "prefix",
     default="/waypost",
     show_default=True,
-    help="The prefix of all its keys.",
+    help="The key prefix to use in etcd.",
 )
-@click.option("--anyway", is_flag=True, help="Take an etcd even if strangers can write to it.")
+@click.option(
+    "--anyway",
+    is_flag=True,
+    help="Proceed even if etcd accepts writes from unauthenticated clients.",
+)
 @server_option
 @json_option
 def switch(
     engine: str, endpoints: str | None, prefix: str, anyway: bool, server: str
 ) -> int | None:
-    """Let the members agree by another protocol from here on.
+    """Switch the consensus engine of a running cluster.
 
-    With 'etcd' the log goes on in an etcd that you run.  Every member tries it first, with the
-    credentials that it was started with; they stay members, and the way back is the same command.
+    With --engine etcd, the log moves to an etcd cluster that you operate. Each member first tests
+    the connection, using the etcd credentials that it was started with. The membership does not
+    change, and you can switch back with the same command.
     """
     if (engine == "etcd") != bool(endpoints):
-        raise click.UsageError("--engine etcd and --etcd URL belong together: name both, or none")
+        raise click.UsageError("--engine etcd and --etcd URL must be used together.")
     settings = {"endpoints": endpoints, "prefix": prefix} if endpoints else {}
     if anyway:
         settings["anyway"] = "yes"
@@ -252,14 +295,14 @@ def _print(state: ClusterState) -> None:
         members = [msgspec.structs.asdict(member) for member in state.members]
         output.print_json({**msgspec.structs.asdict(state), "members": members})
         return
-    released = "" if state.released else ", which has only begun"
+    released = "" if state.released else " (still starting)"
     note = (
-        f"{state.engine}, epoch {state.epoch}{released}, as {state.node} sees it; "
-        f"{state.commit} of {state.last} entries committed"
+        f"Node {state.node} reports engine {state.engine}, epoch {state.epoch}{released}, and "
+        f"{state.commit} of {state.last} entries committed."
     )
-    headings = ("NAME", "ADDRESS", "ROLE", "VOTES", "LAGS", "HEARD", "NODE ID")
+    headings = ("NAME", "ADDRESS", "ROLE", "VOTER", "LAG", "LAST CONTACT", "NODE ID")
     if invited := [member.name for member in state.members if member.admitted_by == "invite"]:
-        note += f"; {', '.join(invited)} came by invite"
+        note += f" Joined by invite: {', '.join(invited)}."
     output.print_table(headings, [_row(member, state.last) for member in state.members], note)
     output.print_warning(state.unready_reason)
 

@@ -1,7 +1,7 @@
-"""``waypost doctor``: whether this machine suits a node, and whether a cluster's members agree.
+"""The ``waypost doctor`` command, which checks a machine and the health of a cluster.
 
-Each check measures what a node depends on, and judges it by what the node promises with it: a
-commit waits for an fsync, an election for a scheduler that lets the node run.
+The thresholds follow from the consensus protocol. Every commit waits for an fsync, and a leader
+that is not scheduled in time misses its heartbeats and triggers an election.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.port_holder import bind_error, find_holder
+from waypost._cli.terminal import sentence
 from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
@@ -35,68 +36,87 @@ from waypost._server.transport.operator_socket import (
 from waypost.errors import Unauthenticated, WaypostError
 
 FSYNC_GOOD_MS: Final = 10.0
-"""The 99th percentile that a disk should keep under; etcd asks the same of its disks."""
+"""The highest p99 fsync latency that is rated good. etcd recommends the same limit."""
 FSYNC_BAD_MS: Final = 150.0
-"""The election timeout."""
+"""The median fsync latency above which leadership is unstable. It equals the election timeout."""
 FSYNCS: Final = 100
+"""The number of fsyncs to time, which is the minimum for a 99th percentile."""
 FSYNC_BYTES: Final = 4096
+"""The size of each test write: one page, like a small log append."""
 STALL_GOOD_MS: Final = 50.0
-"""A third of the election timeout: a node that is late by more loses leadership now and then."""
+"""The scheduling delay limit, a third of the election timeout.
+
+A leader with longer delays occasionally loses leadership.
+"""
 FREE_BAD: Final = 256 << 20
-"""Sixteen files of the log."""
+"""Free space below this size is rated bad. It is enough for only 16 log segments."""
 FREE_POOR: Final = 2 << 30
+"""Free space below this size is rated poor, to warn well before the disk is full."""
 FILES_BAD: Final = 1_024
+"""An open-file limit below the traditional Linux default is rated bad."""
 FILES_POOR: Final = 65_536
+"""The recommended open-file limit. Each client connection uses one file descriptor."""
 TIMEOUT_S: Final = 2.0
+"""The timeout for querying a member. Short, so that a dead member does not delay the report."""
 SLOW_MS: Final = 50.0
-"""A third of the election timeout.  A heartbeat that takes longer may come too late."""
+"""The round-trip time limit, a third of the election timeout. Slower heartbeats may be too late."""
 CONTACT_TIMEOUT_MS: Final = 2_000
+"""How long a peer may be silent before it is reported. This spans many heartbeats."""
 CLOCK_POOR_S: Final = 60
+"""Clock skew above this limit is rated poor, because audit timestamps become misleading."""
 CLOCK_BAD_S: Final = 86_400
-"""A certificate for HTTPS is valid from so long before it was made."""
+"""Clock skew above this limit is rated bad.
+
+HTTPS certificates are backdated by this much, so more skew can make them invalid.
+"""
 _NAPS: Final = 50
 _NAP_S: Final = 0.005
+"""The length of each test sleep. The whole scheduling check takes about a quarter of a second."""
 _VOLATILE: Final = ("tmpfs", "ramfs")
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
 
 State = Literal["good", "note", "poor", "bad"]
-"""``note`` is worth knowing; ``poor`` works, and will cause trouble; ``bad`` must be mended."""
+"""The severity of a finding.
+
+``note`` is informational, ``poor`` works but is likely to cause problems, and ``bad`` must be
+fixed.
+"""
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """What a check found, and what to do about it."""
+    """The result of one check."""
 
     check: str
     state: State
     what: str
     remedy: str = ""
-    """The next step; empty if there is nothing to do."""
+    """The suggested fix, or empty if there is none."""
 
 
-@click.command(short_help="Check this machine and a cluster.")
+@click.command(short_help="Check this machine and a cluster for problems.")
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Where a node keeps its data, or is to keep it: measure that disk.",
+    help="Check this existing or planned data directory and its disk.",
 )
 @click.option(
     "--cluster",
     "members",
     metavar="A=H:P,B=H:P | H:P",
-    help="Ask these members, and those that they name.",
+    help="Check these cluster members and any other members that they report.",
 )
-@click.option("--port", default=8300, show_default=True, help="The native port of a node here.")
-@click.option("--http-port", default=8500, show_default=True, help="The HTTP port of a node here.")
-@click.option("--dns-port", default=8600, show_default=True, help="The DNS port of a node here.")
+@click.option("--port", default=8300, show_default=True, help="The native protocol port to check.")
+@click.option("--http-port", default=8500, show_default=True, help="The HTTP port to check.")
+@click.option("--dns-port", default=8600, show_default=True, help="The DNS port to check.")
 @json_option
 def doctor(
     data_dir: Path | None, members: str | None, port: int, http_port: int, dns_port: int
 ) -> int:
-    """Check this machine, a data directory and a cluster, and say what should be done.
+    """Check this machine, a data directory and a cluster, and suggest fixes for any problems.
 
     \b
-    Exit codes: 0 nothing must be done, 5 something must be.
+    Exit codes: 0 no serious problems, 5 at least one check is rated 'bad'.
     """
     if data_dir is not None:
         require_server()
@@ -117,14 +137,14 @@ def doctor(
             for each in found
         ]
         remedies = [f"{each.check}: {each.remedy}" for each in found if each.remedy]
-        output.print_table(("CHECK", "", "FOUND"), rows, *remedies)
+        output.print_table(("CHECK", "RATING", "RESULT"), rows, *remedies)
     else:
         output.print_json({"well": not is_bad, "findings": found})
     return exits.NOT_AS_WANTED if is_bad else exits.OK
 
 
 def _registry(data_dir: Path | None) -> ConnectionString | None:
-    """Ask with the token in $WAYPOST, or else as the operator of the node on this machine."""
+    """Return the connection string from $WAYPOST, or else from the local node's operator socket."""
     with contextlib.suppress(OSError):
         connection_string = os.environ.get(ADDRESS_VARIABLE)
         if connection_string := connection_string or (
@@ -134,11 +154,11 @@ def _registry(data_dir: Path | None) -> ConnectionString | None:
     return None
 
 
-# This machine
+# Checks of the local machine
 
 
 def check_clock() -> list[Finding]:
-    """Whether time passes evenly for this process."""
+    """Report the system time and measure how late the process wakes up from short sleeps."""
     stalls: list[float] = []
     for _ in range(_NAPS):
         began = time.monotonic()
@@ -146,55 +166,61 @@ def check_clock() -> list[Finding]:
         stalls.append((time.monotonic() - began - _NAP_S) * 1000)
     worst = max(stalls)
     utc = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime())
-    clock = f"{utc} UTC; for people and HTTPS: nodes never compare their clocks"
+    clock = f"{utc} UTC (used for timestamps and HTTPS, but not for consensus)"
     if worst < STALL_GOOD_MS:
-        scheduling = Finding("scheduling", "good", f"late by {worst:.1f} ms at most")
+        scheduling = Finding(
+            "scheduling", "good", f"The longest scheduling delay was {worst:.1f} ms."
+        )
     else:
         scheduling = Finding(
             "scheduling",
             "poor",
-            f"late by {worst:.1f} ms, and {STALL_GOOD_MS:g} ms is too late for an election",
-            "give this machine more CPU, or fewer programs beside the node",
+            f"The longest scheduling delay was {worst:.1f} ms. Delays above {STALL_GOOD_MS:g} ms "
+            "can trigger elections.",
+            "Give this machine more CPU, or run fewer other programs on it.",
         )
     return [Finding("clock", "note", clock), scheduling]
 
 
 def check_files() -> Finding:
-    """How many files, and so connections, a registry may have open: it asks for all it can get."""
+    """Check the hard open-file limit, because a node raises its soft limit to that value."""
     try:
         import resource
     except ImportError:  # Windows
-        return Finding("open files", "note", "this system does not report a limit")
+        return Finding("open files", "note", "This system does not report an open-file limit.")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most == resource.RLIM_INFINITY:
-        return Finding("open files", "good", "no limit")
-    limit = f"{most} for a process"
+        return Finding("open files", "good", "There is no open-file limit.")
+    limit = f"The open-file limit is {most}."
     if most >= FILES_POOR:
         return Finding("open files", "good", limit)
-    remedy = f"LimitNOFILE={FILES_POOR} in the unit of systemd, or as root ulimit -n {FILES_POOR}"
-    text = f"{limit}: as many connections, and each client has one"
+    remedy = (
+        f"Raise the limit to {FILES_POOR}. Set LimitNOFILE={FILES_POOR} in the systemd unit, "
+        f"or run 'ulimit -n {FILES_POOR}' as root."
+    )
+    text = f"{limit} Each client connection uses one open file."
     return Finding("open files", "bad" if most < FILES_BAD else "poor", text, remedy)
 
 
 def check_port(name: str, port: int) -> Finding:
-    """Whether a port can be listened on, or who does."""
+    """Check that a port is free, and identify the process that is using it if not."""
     error = bind_error("127.0.0.1", port)
     if error is None:
-        return Finding(name, "good", f"port {port} is free")
+        return Finding(name, "good", f"Port {port} is free.")
     if isinstance(error, PermissionError):
-        remedy = "choose a port from 1024 on"
-        return Finding(name, "bad", f"port {port} needs privileges", remedy)
+        remedy = "Use port 1024 or higher."
+        return Finding(name, "bad", f"Port {port} requires elevated privileges.", remedy)
     holder = find_holder(port)
     if holder is not None and "waypost" in holder.command:
-        return Finding(name, "note", f"port {port} is held by a registry: {holder}")
-    remedy = "stop that, or choose another port"
-    return Finding(name, "bad", f"port {port} is held by {holder or 'another process'}", remedy)
+        return Finding(name, "note", f"Port {port} is in use by a Waypost node, {holder}.")
+    remedy = "Stop that process, or use another port."
+    return Finding(name, "bad", f"Port {port} is in use by {holder or 'another process'}.", remedy)
 
 
 def check_disk(directory: Path) -> list[Finding]:
-    """How fast the disk under a data directory syncs, and how much room it has."""
+    """Check the free space, file system type and fsync latency of a data directory."""
     there = directory.absolute()
-    while not there.is_dir():  # it would be made there
+    while not there.is_dir():  # Use the nearest existing parent of a planned directory.
         there = there.parent
     found = [_check_room(there)]
     kind = file_system_of(there)
@@ -203,16 +229,16 @@ def check_disk(directory: Path) -> list[Finding]:
             Finding(
                 "disk",
                 "bad",
-                f"{there} is a {kind}: nothing there survives a restart of the machine",
-                "put the data directory on a disk",
+                f"{there} is on a {kind} file system, so its data is lost on reboot.",
+                "Put the data directory on a persistent disk.",
             )
         )
     try:
         return [*found, judge_fsyncs(time_fsyncs(there))]
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        remedy = "let the user that runs the node write there"
-        return [*found, Finding("fsync", "bad", f"{there}: {reason}", remedy)]
+        remedy = "Make the directory writable for the user that runs the node."
+        return [*found, Finding("fsync", "bad", f"Cannot write to {there} ({reason}).", remedy)]
 
 
 def _check_room(directory: Path) -> Finding:
@@ -220,25 +246,27 @@ def _check_room(directory: Path) -> Finding:
     text = f"{free / (1 << 30):.1f} GiB free"
     if free >= FREE_POOR:
         return Finding("space", "good", text)
-    remedy = "free some space: a node whose disk is full takes no more writes"
+    remedy = "Free up disk space. A node with a full disk rejects writes."
     return Finding("space", "bad" if free < FREE_BAD else "poor", text, remedy)
 
 
 def judge_fsyncs(took: list[float]) -> Finding:
-    """Judge a disk by what its syncs took, in milliseconds, ascending."""
+    """Rate a disk by its fsync latencies, given in milliseconds and in ascending order."""
     half, most = took[len(took) // 2], took[int(0.99 * len(took))]
     text = f"p50 {half:.2f} ms, p99 {most:.2f} ms"
     if most <= FSYNC_GOOD_MS:
         return Finding("fsync", "good", text)
-    remedy = "use a local SSD, and keep other programs' heavy writes off it"
+    remedy = "Use a local SSD that is not shared with write-heavy programs."
     if half > FSYNC_BAD_MS:
-        return Finding("fsync", "bad", f"{text}: no leader can keep its place", remedy)
-    text += f"; above {FSYNC_GOOD_MS:g} ms writes wait, and a leader may lose its place"
+        return Finding(
+            "fsync", "bad", f"{text}. The disk is too slow to keep a stable leader.", remedy
+        )
+    text += f". Latencies above {FSYNC_GOOD_MS:g} ms slow down writes and can trigger elections."
     return Finding("fsync", "poor", text, remedy)
 
 
 def time_fsyncs(directory: Path) -> list[float]:
-    """Milliseconds of so many small writes with a sync each, ascending."""
+    """Time a series of small synced writes and return the sorted latencies in milliseconds."""
     path = directory / f".waypost-doctor-{os.getpid()}"
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     took: list[float] = []
@@ -258,7 +286,7 @@ def time_fsyncs(directory: Path) -> list[float]:
 
 
 def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
-    """The kind of file system that a path is on; empty where the system does not tell."""
+    """Return the file system type of a path, or an empty string if it cannot be determined."""
     try:
         lines = mounts.read_text().splitlines()
     except OSError:
@@ -274,38 +302,39 @@ def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
 
 
 def check_data(directory: Path) -> Finding:
-    """What is in a data directory, if there is one yet."""
+    """Check a data directory for corruption and summarize its contents."""
     from waypost._server.cluster.inspection import inspect_directory
 
     if not directory.is_dir() or not any(directory.iterdir()):
-        return Finding("data", "note", f"{directory} is empty: a node would begin there")
+        return Finding("data", "note", f"{directory} is empty, so a node would start with no data.")
     try:
         found = inspect_directory(directory).directory
     except WaypostError as error:
-        return Finding("data", "bad", error.message, "name the data directory of a node")
+        return Finding("data", "bad", error.message, "Pass a node's data directory to --data-dir.")
     contents = found.contents
-    holds = "nothing that can be read" if contents is None else f"{contents.instances} instances"
-    text = f"{holds}; log up to {found.last}"
+    holds = "no readable state" if contents is None else f"{contents.instances} instances"
+    text = f"The directory contains {holds}, and its log ends at entry {found.last}."
     if found.in_use_by:
-        text += f"; process {found.in_use_by} runs on it"
+        text += f" It is in use by process {found.in_use_by}."
+    text = " ".join([text, *map(sentence, found.damage)])
     if contents is None or found.is_suspect or found.unreadable:
         return Finding(
             "data",
             "bad",
-            f"{text}; {'; '.join(found.damage)}",
-            "in a cluster the node mends it from the others; alone, restore a backup: "
-            "'waypost snapshot inspect' says more",
+            text,
+            "A cluster member repairs itself from its peers. For a single node, restore a "
+            "backup. Run 'waypost snapshot inspect' for details.",
         )
     if found.damage:
-        return Finding("data", "note", f"{text}; {'; '.join(found.damage)}")
+        return Finding("data", "note", text)
     return Finding("data", "good", text)
 
 
-# The members of a cluster
+# Checks of the cluster members
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """What one member answered, or why it did not."""
+    """The responses of one member, or the reason why it could not be queried."""
 
     name: str
     address: str
@@ -317,7 +346,7 @@ class Seen(msgspec.Struct, frozen=True):
 
 
 def parse_members(text: str) -> dict[str, Address]:
-    """Read ``a=host:port,b=host:port`` or ``host:port,...``: addresses by name."""
+    """Parse ``a=host:port,b=host:port`` or ``host:port,...`` into addresses by member name."""
     found: dict[str, Address] = {}
     for part in text.split(","):
         name, equals, address = part.strip().partition("=")
@@ -329,7 +358,7 @@ def parse_members(text: str) -> dict[str, Address]:
 async def check_members(
     members: dict[str, Address], registry: ConnectionString | None = None
 ) -> list[Finding]:
-    """Ask these members, and those that they name."""
+    """Check the given members and any other members that they report."""
     seen = await asyncio.gather(
         *(look(name, address, registry) for name, address in members.items())
     )
@@ -343,7 +372,7 @@ async def check_members(
     others = (look(name, parse_addresses(address)[0], registry) for address, name in named.items())
     seen += await asyncio.gather(*others)
     warned = [
-        Finding(f"member {each.name}", "poor", *text.rpartition(": ")[::2])
+        Finding(f"member {each.name}", "poor", text)
         for each in seen
         for text in (each.status.warnings if each.status else ())
     ]
@@ -352,12 +381,17 @@ async def check_members(
 
 
 async def look(name: str, address: Address, registry: ConnectionString | None) -> Seen:
-    """Ask one member how it is, and how it sees the others."""
+    """Query one member for its status and its view of the cluster."""
     try:
         connection = await open_connection(address, TIMEOUT_S, ClientOrigin(registry))
     except Unauthenticated as error:
-        token = Finding("token", "bad", error.message, "set $WAYPOST to a line of 'waypost allow'")
-        return Seen(name, str(address), unready_reason="it refuses this client", security=(token,))
+        token = Finding(
+            "token",
+            "bad",
+            error.message,
+            "Set $WAYPOST to the connection string printed by 'waypost allow'.",
+        )
+        return Seen(name, str(address), unready_reason="Authentication failed.", security=(token,))
     except WaypostError as error:
         return Seen(name, str(address), unready_reason=error.message)
     try:
@@ -370,44 +404,53 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
                 body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
                 cluster = wire.decode_cluster_state(body)
             except WaypostError:
-                cluster = None  # it is alone, or nobody leads who could say
+                cluster = None  # The node is standalone, or its cluster has no leader.
     except TimeoutError:
-        return Seen(name, str(address), unready_reason=f"no answer within {TIMEOUT_S:g} s")
+        return Seen(
+            name, str(address), unready_reason=f"The node did not respond within {TIMEOUT_S:g} s."
+        )
     except (WaypostError, msgspec.MsgspecError) as error:
         return Seen(name, str(address), unready_reason=str(error))
     finally:
-        connection.abort("it has answered")
+        connection.abort("The check is complete.")
     return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
 
 
 async def _check_security(
     connection: Connection, status: NodeStatus, registry: ConnectionString | None
 ) -> list[Finding]:
-    """The clock and the certificate of a member, and the token that it was asked with."""
+    """Check a member's clock and HTTPS certificate, and the token used to connect to it."""
     if status.mode == "open" and not status.https_port:
         return []
     found = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
     left_ms = connection.welcome.token_left_ms
     if 0 < left_ms < WARN_OF_END_MS:
-        text = f"it ends in {left_ms / 3_600_000:.0f} h"
-        found.append(Finding("token", "poor", text, "'waypost rotate' makes a new one"))
+        text = f"The token expires in {left_ms / 3_600_000:.0f} h."
+        found.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
     elif registry is not None and registry.token:
-        found.append(Finding("token", "good", "it is accepted"))
+        found.append(Finding("token", "good", "The token is valid."))
     if status.https_port:
         own = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
         tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own)
-        tls.check_hostname = not status.has_users_certificate  # its clients may use another name
+        # A user-supplied certificate may be issued for a name other than this address.
+        tls.check_hostname = not status.has_users_certificate
         found.append(await _check_https(connection.address.host, status, tls))
     return found
 
 
 def judge_clock(name: str, ahead_s: float) -> Finding:
-    """Judge how far the clock of a member is from this machine's."""
+    """Rate the skew between a member's clock and the local clock."""
     check = f"clock of {name}"
     if abs(ahead_s) < CLOCK_POOR_S:
-        return Finding(check, "good", "the same as here")
-    text = f"{abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine's"
-    remedy = "set both by NTP: the audit trail shows it, and clients of HTTPS compare dates"
+        return Finding(check, "good", "The clock is in sync with this machine.")
+    text = (
+        f"The clock is {abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this "
+        "machine."
+    )
+    remedy = (
+        "Synchronize both clocks with NTP. Skew affects audit timestamps and HTTPS "
+        "certificate validation."
+    )
     return Finding(check, "poor" if abs(ahead_s) < CLOCK_BAD_S else "bad", text, remedy)
 
 
@@ -416,36 +459,41 @@ async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Fi
     try:
         _, writer = await asyncio.open_connection(host, status.https_port, ssl=tls)
     except ssl.SSLCertVerificationError as error:
-        remedy = "look at the clocks, at --public-name, and at the files of --tls-cert"
+        remedy = "Check the system clocks, --public-name, and the certificate in --tls-cert."
         return Finding(check, "bad", error.verify_message, remedy)
     except OSError as error:
-        return Finding(check, "bad", str(error), f"open the way to port {status.https_port}")
+        return Finding(
+            check, "bad", str(error), f"Make sure that port {status.https_port} is reachable."
+        )
     until = writer.get_extra_info("peercert")["notAfter"]
     writer.transport.abort()
-    return Finding(check, "good", f"valid until {until}")
+    return Finding(check, "good", f"The certificate is valid until {until}.")
 
 
 def _judge_one(seen: Seen) -> Finding:
     name = f"member {seen.name}"
     status = seen.status
     if status is None:
-        remedy = "start it, or open the way to its port; if it is gone, replace it"
-        return Finding(name, "bad", f"{seen.address}: {seen.unready_reason}", remedy)
+        remedy = (
+            "Start the node and make sure that its port is reachable. If the node is "
+            "permanently lost, replace it."
+        )
+        return Finding(name, "bad", f"Cannot query {seen.address}. {seen.unready_reason}", remedy)
     text = (
         f"{seen.address}: {status.role}, version {status.version}, revision {status.revision}, "
-        f"answers in {seen.ms:.1f} ms"
+        f"response time {seen.ms:.1f} ms"
     )
     if seen.ms > SLOW_MS:
         remedy = (
-            "keep the members within 50 ms of each other: they start an election when they have "
-            "not heard from their leader for 150 ms"
+            "Keep the latency between members below 50 ms. A member starts an election after 150 "
+            "ms without a message from the leader."
         )
         return Finding(name, "poor", text, remedy)
     return Finding(name, "good", text)
 
 
 def judge_together(seen: Sequence[Seen]) -> list[Finding]:
-    """Whether the answers of the members fit together."""
+    """Check that the members agree with each other, accept writes and can reach each other."""
     up = {each.name: each.status for each in seen if each.status is not None}
     if not up:
         return []
@@ -454,29 +502,43 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
         values = {name: str(getattr(status, what)) for name, status in up.items()}
         if len(set(values.values())) == 1:
             return Finding(what, "good", next(iter(values.values())) or "none")
-        text = ", ".join(f"{name} says {value or 'nobody'}" for name, value in values.items())
+        text = ", ".join(f"{name} reports {value or 'none'}" for name, value in values.items())
         return Finding(what, state, text, remedy)
 
     found = [
-        compare("cluster", "bad", "they are not one cluster"),
-        compare("version", "poor", "upgrade the older ones"),
-        compare("epoch", "poor", "wait; one is catching up"),
+        compare("cluster", "bad", "The nodes belong to different clusters. Check the addresses."),
+        compare("version", "poor", "Upgrade the nodes that run an older version."),
+        compare("epoch", "poor", "Wait for the lagging nodes to catch up."),
     ]
     if any(status.leader for status in up.values()):
-        found.append(compare("leader", "poor", "ask again; if it stays, look at the network"))
+        found.append(
+            compare(
+                "leader",
+                "poor",
+                "Run this command again. If the nodes still disagree, check the network.",
+            )
+        )
     else:
-        remedy = "start the members that are down; 'waypost cluster recover' if they are lost"
-        found.append(Finding("leader", "bad", "nobody leads: no writes are taken", remedy))
+        remedy = (
+            "Start the members that are down. If they are permanently lost, run 'waypost "
+            "cluster recover'."
+        )
+        found.append(
+            Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
+        )
     for name, status in up.items():
-        if not status.writable:  # an older node looks at its disk alone, and does not say why
-            unready_reason = status.unready_reason or f"{name} takes no writes"
-            remedy = "see that a majority is up and reached, and that there is room on its disk"
+        if not status.writable:  # Older nodes only check their disk and do not report a reason.
+            unready_reason = status.unready_reason or f"Node {name} does not accept writes."
+            remedy = (
+                "Make sure that the node can reach a majority of the members and has free "
+                "disk space."
+            )
             found.append(Finding(f"writes at {name}", "bad", unready_reason, remedy))
     return found + _check_contacts([each.cluster for each in seen if each.cluster is not None])
 
 
 def _check_contacts(states: Sequence[ClusterState]) -> list[Finding]:
-    """Which members have not heard each other lately."""
+    """Report the members that have had no recent contact with a voting peer."""
     found: list[Finding] = []
     for state in states:
         away = [
@@ -487,10 +549,12 @@ def _check_contacts(states: Sequence[ClusterState]) -> list[Finding]:
             and not 0 <= member.last_contact_ms <= CONTACT_TIMEOUT_MS
         ]
         if away:
-            text = f"{state.node} does not hear {', '.join(away)}"
-            remedy = "open the native port between them, both ways"
-            found.append(Finding("between members", "bad", text, remedy))
+            text = f"Node {state.node} has no contact with {', '.join(away)}."
+            remedy = "Allow traffic to the native port between these nodes, in both directions."
+            found.append(Finding("peer connections", "bad", text, remedy))
     if states and not found:
         nodes = ", ".join(state.node for state in states)
-        found.append(Finding("between members", "good", f"{nodes} hears all of the others"))
+        found.append(
+            Finding("peer connections", "good", f"All voting peers are reachable from {nodes}.")
+        )
     return found

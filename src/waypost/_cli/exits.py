@@ -1,23 +1,22 @@
-"""What the exit code of a command says: a script can act on it without reading the words.
+"""The exit codes of the commands, so that scripts do not need to parse messages.
 
-    0    done, or found
-    1    no such service, or no such instance
-    2    the service is known, and none of its instances may be used
-    3    no answer: the registry cannot be reached, or cannot answer now, and nothing is cached
-    4    the registry refused, and would refuse again
-    5    not as wanted: not every consumer confirmed a drain; a claim of the demo did not hold; the
-         doctor found something that must be mended; the node whose status was asked takes no writes
-    64   the command line is wrong
-    65   the data on disk cannot be read: it is damaged, or of a newer version
-    70   the disk failed, or the registry broke a rule of its own: the process ended at once, and
-         its restart recovers
-    71   the address cannot be listened on
-    74   a file or a folder cannot be read or written
-    130  interrupted from the keyboard
-    141  whoever read the output has gone
+    0    Success.
+    1    The service or instance does not exist.
+    2    The service exists but has no usable instance.
+    3    The registry is unreachable or unavailable, and no result is cached.
+    4    The registry rejected the request, and a retry would fail too.
+    5    The command ran but found a problem, such as an unconfirmed drain, a failed demo or
+         doctor check, or a node that does not accept writes.
+    64   The command line is invalid.
+    65   The data on disk is corrupt or was written by a newer version.
+    70   A disk failure or an internal error stopped the node. It recovers on restart.
+    71   The node cannot listen on its address.
+    74   A file or directory cannot be read or written.
+    130  The command was interrupted with Ctrl-C.
+    141  The output pipe was closed.
 
-From 64 on they are those of BSD's sysexits(3), so that a mistake on the command line (64) is never
-taken for an answer (1 and 2).  ``waypost register -- CMD`` exits as CMD did.
+Codes 64 to 74 follow BSD's sysexits(3), so a usage error cannot be mistaken for a lookup result (1
+or 2). ``waypost register -- CMD`` exits with the exit code of CMD.
 """
 
 from typing import Final
@@ -51,7 +50,7 @@ PIPE_CLOSED: Final = 141
 
 
 def exit_code_of(error: WaypostError) -> int:
-    """The exit code of a command that failed with this error."""
+    """Return the exit code for an error."""
     match error:
         case UnknownService() | UnknownInstance():
             return UNKNOWN

@@ -1,4 +1,4 @@
-"""``waypost history [NAME]`` and ``waypost resolve NAME --at``: what has happened, and why."""
+"""The ``waypost history`` command, and the history lookup for ``waypost resolve --at``."""
 
 from typing import TYPE_CHECKING, Final
 
@@ -27,32 +27,32 @@ from waypost.model import Query
 if TYPE_CHECKING:
     from rich.text import Text
 
-HEADINGS: Final = ("TIME", "OF", "WHAT", "WHY", "BY")
+HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta", "incarnation")
 
 
-@click.command(short_help="Show what has happened, and why.")
+@click.command(short_help="Show recent instance changes and their causes.")
 @click.argument("name", default="")
-@click.option("--id", "only_id", default="", help="Only of this instance.")
+@click.option("--id", "only_id", default="", help="Only show changes to the instance with this id.")
 @click.option(
     "--since",
     "since_ms",
     type=parse_local_time,
-    help="From then on: 2h, 02:50, or a date with its time.",
+    help="Only show changes since this time, such as 2h (ago), 02:50 or 2026-12-24T02:50.",
 )
 @click.option(
     "--limit",
     type=click.IntRange(1),
-    help="Only the last so many.  [default: 20, or all with --since]",
+    help="Show at most this many recent changes. [default: 20, or unlimited with --since]",
 )
 @client_command("read the history")
 async def history(
     registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
 ) -> None:
-    """Show the changes of a service's instances, or of all: when, what, why, and by whom.
+    """Show recent changes to the instances of the service NAME, or of all services.
 
-    The registry keeps the last 100,000 changes.  The newest is printed last; in a pipe, each is a
-    line of JSON.
+    Each change is listed with its time, reason and actor, oldest first. The registry retains the
+    last 100,000 changes. When the output is piped, each change is printed as a line of JSON.
     """
     limit = limit or (20 if since_ms is None else 1 << 30)
     changes, before = list[PastChange](), 0
@@ -61,7 +61,7 @@ async def history(
         page = decode_history(await core_of(registry).inspect(request))
         changes += page.changes
         if not page.is_complete:
-            warn("older changes are no longer kept")
+            warn("The history is incomplete because older changes are no longer retained.")
         if not (before := page.before):
             break
     changes = changes[:limit][::-1]
@@ -71,11 +71,11 @@ async def history(
     elif changes:
         output.print_table(HEADINGS, rows_of(changes, with_service=not name))
     else:
-        click.echo("No change is known of that name and time.")
+        click.echo("No matching changes were found.")
 
 
 def rows_of(changes: list[PastChange], *, with_service: bool) -> "list[list[str | Text]]":
-    """The changes come in the order in which they happened."""
+    """Format changes as table rows. The changes must be in chronological order."""
     rows: list[list[str | Text]] = []
     last: dict[tuple[str, str], InstanceView] = {}
     for change in changes:
@@ -109,7 +109,10 @@ async def print_service_at(
     )
     records, then = select(past.records, query), output.time_text(at_ms)
     if past.uncertain:
-        warn(f"known only as after their next change: {', '.join(past.uncertain)}")
+        warn(
+            "The state at that time is unknown for these instances, so they are shown as of "
+            f"their next change: {', '.join(past.uncertain)}."
+        )
     if not output.is_for_people():
         views = list(map(instance_view, records))
         output.print_json(
@@ -118,8 +121,12 @@ async def print_service_at(
     elif records:
         output.print_instances(records, f"as of {then}, from the history")
     if not past.records:
-        raise UnknownService(f"the history has no instance of it at {then}: see 'waypost history'")
+        raise UnknownService(
+            f"The history shows no instance of this service at {then}. Run 'waypost history' "
+            "to list its changes."
+        )
     if not records:
         raise NoInstance(
-            f"none of {len(past.records)} met the conditions at {then}: see them with --health any"
+            f"None of the {len(past.records)} instances matched the filters at {then}. Use "
+            "--health any to include unhealthy instances."
         )

@@ -1,4 +1,4 @@
-"""``waypost deregister``, ``drain`` and ``undrain``: what is done to one instance."""
+"""The commands that act on one instance: ``waypost deregister``, ``drain`` and ``undrain``."""
 
 import click
 
@@ -14,16 +14,18 @@ from waypost._cli.terminal import echo, warn
 @click.argument("instance_id", metavar="ID")
 @client_command("deregister {name}/{instance_id}")
 async def deregister(registry: "waypost.Registry", name: str, instance_id: str) -> None:
-    """Remove an instance, whoever registered it.
+    """Remove an instance from the registry.
+
+    The instance is removed even if another client registered it.
 
     \b
-    Exit codes: 0 removed, 1 there is none.
+    Exit codes: 0 success, 1 unknown instance.
     """
     await registry.deregister(name, instance_id)
     _print(f"Deregistered {name}/{instance_id}.", "deregistered", name, instance_id)
 
 
-@click.command(short_help="Take an instance out of use, and wait.")
+@click.command(short_help="Stop sending new traffic to an instance.")
 @click.argument("name")
 @click.argument("instance_id", metavar="ID")
 @click.option(
@@ -31,25 +33,25 @@ async def deregister(registry: "waypost.Registry", name: str, instance_id: str) 
     type=duration,
     default="10s",
     show_default=True,
-    help="How long to wait for the consumers.",
+    help="How long to wait for consumers to confirm the drain.",
 )
 @client_command("drain {name}/{instance_id}")
 async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadline: float) -> int:
-    """Take an instance out of new picks, and wait until every consumer that watches has noticed.
+    """Stop sending new traffic to an instance, and wait until all watching consumers confirm.
 
-    Clients of the native protocol, /api/v1/watch and xDS are counted.  Those that poll or cache
-    (DNS, Prometheus, Consul's and Eureka's clients, Spring) are not: give them time, as
-    docs/operations.md says.  'waypost undrain' is the way back.
+    The command waits for clients of the native protocol, /api/v1/watch and xDS. It cannot wait for
+    clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
+    extra time for those (see docs/operations.md). Use 'waypost undrain' to undo the drain.
 
     \b
-    Exit codes: 0 drained, 1 there is no such instance,
-    5 some consumers had not confirmed by the deadline.
+    Exit codes: 0 success, 1 unknown instance,
+    5 some consumers did not confirm before the deadline.
     """
     drained = await registry.drain(name, instance_id, deadline)
     seen = drained.watchers - drained.unseen
     _print(
-        f"Drained {name}/{instance_id}: seen by {seen} of {drained.watchers} watchers. "
-        "Clients that poll or cache, as Spring does, are not counted: see docs/operations.md.",
+        f"Drained {name}/{instance_id}, confirmed by {seen} of {drained.watchers} watchers. "
+        "Clients that poll or cache, such as Spring, are not counted (see docs/operations.md).",
         "drained",
         name,
         instance_id,
@@ -60,8 +62,8 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
     if not drained.unseen:
         return exits.OK
     warn(
-        f"{drained.unseen} of {drained.watchers} watchers had not confirmed within "
-        f"{deadline:g} s: they may still pick it for a moment"
+        f"{drained.unseen} of {drained.watchers} watchers did not confirm within {deadline:g} s. "
+        "They may still send traffic to the instance for a short time."
     )
     return exits.NOT_AS_WANTED
 
@@ -71,17 +73,17 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
 @click.argument("instance_id", metavar="ID")
 @client_command("undrain {name}/{instance_id}")
 async def undrain(registry: "waypost.Registry", name: str, instance_id: str) -> None:
-    """Let a drained instance be chosen again.
+    """Return a drained instance to service.
 
     \b
-    Exit codes: 0 it is not drained (any more), 1 there is no such instance.
+    Exit codes: 0 success or not drained, 1 unknown instance.
     """
     await registry.undrain(name, instance_id)
-    _print(f"{name}/{instance_id} is in use again.", "undrained", name, instance_id)
+    _print(f"Returned {name}/{instance_id} to service.", "undrained", name, instance_id)
 
 
 def _print(words: str, event: str, name: str, instance_id: str, **details: int) -> None:
-    """Report what was done to an instance."""
+    """Print the result as text on a terminal, or as a JSON event otherwise."""
     if output.is_for_people():
         echo(words)
     else:

@@ -1,7 +1,7 @@
-"""The command ``waypost``: finds the subcommand, and turns every failure into one line and a code.
+"""The ``waypost`` entry point, which dispatches subcommands and maps errors to exit codes.
 
-A subcommand's module is imported when it is asked for, and what is heavy (an event loop, tables, a
-server) when it runs, so that ``waypost --version`` and completion in a shell stay instant.
+Subcommand modules are imported on demand, and they defer heavy imports (asyncio, rich, the server)
+until they run. This keeps ``waypost --version`` and shell completion fast.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ import click
 
 from waypost import __version__
 from waypost._cli import exits
-from waypost._cli.terminal import warn
+from waypost._cli.terminal import sentence, warn
 from waypost._client.extras import require_server, server_problem
 from waypost._server.catalog import speedups
 from waypost.errors import WaypostError, did_you_mean
@@ -50,41 +50,39 @@ COMMANDS: Final = {
     "bench": "waypost._cli.bench.command:bench",
     "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
 }
-"""In the order in which a newcomer needs them."""
+"""The import path of each subcommand. ``--help`` uses this order, with the basic commands first."""
 SERVER_COMMANDS: Final = ("serve", "snapshot", "sync", "demo", "bench")
-"""The commands that need the extra ``waypost[server]``."""
+"""The commands that require the ``waypost[server]`` extra."""
 _GC_YOUNG: Final = 50_000
-"""So many new objects before the next collection."""
+"""The garbage collector's first threshold. High, so that imports rarely trigger a collection."""
 _REMEDIES: Final = {
-    errno.ENOENT: "make the folder first, or name another place",
-    errno.ENOTDIR: "a folder is needed there, and it is a file",
-    errno.EISDIR: "a file is needed there, and it is a folder",
-    errno.EACCES: "name a place where you may read and write",
-    errno.EROFS: "name a place that can be written",
-    errno.ENOSPC: "make room on that disk, or name another place",
+    errno.ENOENT: "Create the directory first, or use another path.",
+    errno.ENOTDIR: "Part of the path is a file. Use a path inside a directory.",
+    errno.EISDIR: "Specify a file instead.",
+    errno.EACCES: "Check the permissions, or use another path.",
+    errno.EROFS: "Use a path on a writable file system.",
+    errno.ENOSPC: "Free up disk space, or use another path.",
 }
 
 
 class LazyCommands(click.Group):
-    """A group that imports a subcommand when it is asked for."""
+    """A command group that imports its subcommands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
-        """Name them, in the order of ``COMMANDS``."""
+        """Return the subcommand names in the order of ``COMMANDS``."""
         return list(COMMANDS)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that is meant, or say which is near."""
+        """Look up the subcommand, and suggest a similar name if it does not exist."""
         name = args[0]
         if self.get_command(ctx, name) is None and not name.startswith("-"):
-            raise click.UsageError(
-                f"there is no command {name!r}{did_you_mean(name, COMMANDS)}", ctx
-            )
+            raise click.UsageError(f"Unknown command {name!r}.{did_you_mean(name, COMMANDS)}", ctx)
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
-        """Import one; None if there is none of that name."""
+        """Import and return a subcommand, or return None if the name is unknown."""
         if cmd_name not in COMMANDS:
             return None
         if cmd_name in SERVER_COMMANDS and server_problem():
@@ -100,7 +98,7 @@ def _unavailable_command(name: str) -> click.Command:
     return click.Command(
         name,
         callback=require_server,
-        short_help="Needs the extra waypost[server].",
+        short_help="Requires the waypost[server] extra.",
         add_help_option=False,
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )
@@ -112,62 +110,62 @@ def _unavailable_command(name: str) -> click.Command:
 )
 @click.version_option(__version__, message=f"%(prog)s %(version)s ({speedups.BUILD})")
 def commands() -> None:
-    """Waypost: providers register, consumers find them and choose one.
+    """Waypost is a service registry with client-side load balancing.
 
-    Commands that ask a registry take its address from --server, then from $WAYPOST, and else ask
-    127.0.0.1:8300.  They print a table on a terminal and JSON into a pipe.
+    Commands connect to the registry given by --server or $WAYPOST, or to 127.0.0.1:8300 by default.
+    They print tables on a terminal and JSON when the output is piped.
 
     \b
-    Exit codes: 0 done or found, 1 unknown name, 2 known but nothing usable,
-    3 no answer, 4 refused, 64 wrong command line;
-    'waypost COMMAND --help' names any others.
+    Exit codes: 0 success, 1 unknown service or instance, 2 no usable instance,
+    3 registry unavailable, 4 request rejected, 64 usage error.
+    Run 'waypost COMMAND --help' for command-specific exit codes.
     """
 
 
 def main(command: click.Command = commands, name: str = "waypost") -> int:
-    """Run the command line of this process; returns its exit code."""
+    """Set up the process, run the command line and return the exit code."""
     for stream, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, stream) is None:
-            # It was started without this stream: a socket would take its number, and be written to.
-            setattr(sys, stream, Path(os.devnull).open(mode))  # noqa: SIM115  (for the whole run)
-    # Most commands end soon after their imports, which leave no garbage: looking for it there, and
-    # once more when Python ends, takes a fifth of the time.
+            # The stream was closed at startup. Fill its descriptor with /dev/null, or a socket
+            # could reuse the number and receive stray output.
+            setattr(sys, stream, Path(os.devnull).open(mode))  # noqa: SIM115  (stays open until exit)
+    # Most commands exit soon after their imports, which create no garbage. Collecting during the
+    # imports and again at interpreter shutdown would take a fifth of the run time.
     gc.set_threshold(_GC_YOUNG)
     code = run(command, name)
     gc.freeze()
     try:
         sys.stdout.flush()
     except OSError:
-        # Python would try again at its exit, and end with a code of its own.
+        # Otherwise, Python would flush again at shutdown, fail, and override the exit code.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return code
 
 
 def run(command: click.Command = commands, name: str = "waypost") -> int:
-    """Run the command that ``sys.argv`` names; returns its exit code."""
+    """Run the command in ``sys.argv``, print any error as one line, and return the exit code."""
     try:
         code = command.main(prog_name=name, standalone_mode=False) or exits.OK
-        with contextlib.suppress(BrokenPipeError):  # whoever read the output has had enough
+        with contextlib.suppress(BrokenPipeError):  # The reader closed the pipe, as `head` does.
             sys.stdout.flush()
         return code
     except click.UsageError as error:
         where = error.ctx.command_path if error.ctx else name
-        message = error.format_message().removesuffix(".")
-        warn(f"{message} (see '{where} --help')")
+        warn(f"{sentence(error.format_message())} See '{where} --help'.")
         return exits.USAGE
     except WaypostError as error:
         warn(str(error))
         return exits.exit_code_of(error)
     except OSError as error:
-        warn(_why_not(error))
+        warn(_format_os_error(error))
         return exits.FILE_FAILED
     except (click.Abort, KeyboardInterrupt):
         return exits.INTERRUPTED
 
 
-def _why_not(error: OSError) -> str:
-    """What the system refused, and what to do about it."""
-    message = (error.strerror or str(error)).lower()
-    remedy = _REMEDIES.get(error.errno or 0, "")
-    where = os.fsdecode(error.filename) if isinstance(error.filename, str | bytes) else ""
-    return ": ".join(filter(None, (where, message, remedy)))
+def _format_os_error(error: OSError) -> str:
+    """Format an OS error, with the path and a suggested fix if they are known."""
+    problem = error.strerror or str(error)
+    if isinstance(error.filename, str | bytes):
+        problem = f"Cannot use {os.fsdecode(error.filename)} ({problem.lower()})."
+    return f"{sentence(problem)} {_REMEDIES.get(error.errno or 0, '')}".rstrip()

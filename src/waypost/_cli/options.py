@@ -1,4 +1,4 @@
-"""Options that several commands share, and the types of their values."""
+"""Options and parameter types shared by several commands."""
 
 import functools
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from waypost.errors import Invalid, Unavailable, none_of
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-# Before click 8.2, Choice is not generic, and get_missing_message is called without a context.
+# Before click 8.2, Choice is not generic, and get_missing_message receives no context.
 if TYPE_CHECKING:
     _Choice = click.Choice[str]
 else:
@@ -24,22 +24,22 @@ else:
 
 
 class Word(_Choice):
-    """One of some words; the message about a wrong one names the word that is nearest."""
+    """A choice parameter that suggests the closest match for an invalid value."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Take the word, or say which there are."""
+        """Return the matching choice, or fail with a message that lists the valid choices."""
         try:
             return super().convert(value, param, ctx)
         except click.BadParameter:
             self.fail(none_of(str(value), map(str, self.choices)), param, ctx)
 
     def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:  # noqa: ARG002
-        """Name the words, in one line."""
-        return f"Choose from {', '.join(self.choices)}"
+        """List the valid choices on a single line."""
+        return f"Choose from {', '.join(self.choices)}."
 
 
 def duration(value: str | float) -> float:
-    """Read a duration, such as 2, 2s, 500ms or 1.5m, as seconds."""
+    """Parse a duration, such as 2, 2s, 500ms or 1.5m, into seconds."""
     try:
         return parse_duration(str(value))
     except ValueError as error:
@@ -47,7 +47,7 @@ def duration(value: str | float) -> float:
 
 
 def parse_local_time(text: str) -> int:
-    """Read a moment of local time, as Unix time in milliseconds."""
+    """Parse a local or relative time into Unix time in milliseconds."""
     try:
         return parse_time("", text, datetime.now())  # noqa: DTZ005
     except Invalid as error:
@@ -55,17 +55,17 @@ def parse_local_time(text: str) -> int:
 
 
 def pair(value: str | tuple[str, str]) -> tuple[str, str]:
-    """Split a key and its value at the first equals sign."""
+    """Split ``KEY=VALUE`` at the first equals sign."""
     if isinstance(value, tuple):
         return value
     key, equals, rest = value.partition("=")
     if not (key and equals):
-        raise click.BadParameter(f"{value!r} is not a pair: write it as key=value")
+        raise click.BadParameter(f"Expected KEY=VALUE, but got {value!r}.")
     return key, rest
 
 
 def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
-    """Give a command several options, which its help lists in this order."""
+    """Combine option decorators into one. The help lists the options in the given order."""
 
     def decorate(command: _F) -> _F:
         for option in reversed(options):
@@ -76,33 +76,37 @@ def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
 
 
 def address_option(command: _F) -> _F:
-    """Give a command the option that says which registry to ask."""
+    """Add the ``--server`` option to a command."""
     return click.option(
         "--server",
         envvar="WAYPOST",
         default=SERVER_DEFAULT,
         metavar="[TOKEN@]HOST:PORT",
-        help="The registry, or several of its nodes with commas between them.  [env: WAYPOST; "
-        f"default: {SERVER_DEFAULT}]",
+        help="The registry address or connection string. Separate multiple nodes with commas. "
+        f"[env: WAYPOST; default: {SERVER_DEFAULT}]",
     )(command)
 
 
 def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """The same, with the ways in which an operator needs no token: ``server`` then has his."""
+    """Add ``--server``, ``--data-dir`` and ``--secret-file`` to a command.
+
+    The command receives a single ``server`` connection string. It contains an operator token if one
+    can be obtained from the node's Unix socket or from the cluster secret.
+    """
 
     @address_option
     @click.option(
         "--data-dir",
         type=click.Path(exists=True, file_okay=False, path_type=Path),
         metavar="DIR",
-        help="Ask the node with this data directory, as an admin.  Not needed for one that you run "
-        "on this machine, on port 8300.",
+        help="Connect as an admin to the local node that uses this data directory. Not needed "
+        "if you run the node yourself on port 8300.",
     )
     @click.option(
         "--secret-file",
         type=click.Path(exists=True, dir_okay=False),
         metavar="FILE",
-        help="Ask as an admin, by the secret of the cluster.",
+        help="Authenticate as an admin with the cluster secret in FILE.",
     )
     @functools.wraps(command)
     def with_server(
@@ -119,7 +123,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def is_given(option: str) -> bool:
-    """Whether the user has named an option, on the command line or in the environment."""
+    """Return True if the user set the option explicitly instead of using its default."""
     source = click.get_current_context().get_parameter_source(option)
     return source is not click.core.ParameterSource.DEFAULT
 
@@ -138,8 +142,9 @@ def _by_socket(data_dir: Path | None) -> str:
         )
     except OSError as error:
         raise Unavailable(
-            f"no node answers on the socket in {data_dir} ({error.strerror or error}): start it, "
-            "and ask as root or as its user; an open registry needs only --server"
+            f"Cannot connect to the node's socket in {data_dir} ({error.strerror or error}). "
+            "Start the node, and run this command as root or as the node's user. For an open "
+            "registry, use --server instead."
         ) from None
 
 
@@ -154,11 +159,11 @@ def _by_secret(server: str, secret_file: str) -> str:
 
 
 def json_option(command: _F) -> _F:
-    """Give a command the option ``--json``, which ``output`` looks at."""
+    """Add the ``--json`` flag, which the ``output`` module reads from the click context."""
     return click.option(
         "--json",
         is_flag=True,
         expose_value=False,
         callback=choose_json,
-        help="Print JSON on a terminal too, and errors of the registry as JSON on stderr.",
+        help="Print JSON even on a terminal, and print registry errors as JSON on stderr.",
     )(command)

@@ -1,7 +1,7 @@
-"""What commands print: tables for people, JSON for programs.
+"""Command output: tables for terminals and JSON for programs.
 
-The JSON of an instance is the same as over HTTP.  ``rich`` is imported only when there is a
-terminal to print a table on, because that takes a while.
+Instances have the same JSON format as in the HTTP API. ``rich`` is slow to import, so it is only
+loaded when needed for terminal output.
 """
 
 import sys
@@ -35,41 +35,41 @@ _COLUMNS: Final = (
     "VERSION",
     "TAGS",
     "META",
-    "WHY",
+    "REASON",
 )
 _ALWAYS_SHOWN: Final = 3
 _WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
-"""The headings of what people copy into other commands: it is never broken into several lines."""
+"""The columns that are never wrapped, because users copy their values into other commands."""
 _FOLDED_CHARS_MIN: Final = 10
-"""How narrow any other column may become."""
+"""The minimum width of a wrapped column. Narrower columns are hard to read."""
 _GAP_CHARS: Final = 3
 _JSON: Final = "waypost.json"
 
 
 def choose_json(context: click.Context, _: click.Parameter, is_chosen: bool) -> None:
-    """Note whether the command line has ``--json``."""
+    """Store the value of ``--json`` in the click context."""
     context.meta[_JSON] = is_chosen
 
 
 def is_json_chosen() -> bool:
-    """Whether the command line has ``--json``."""
+    """Return True if ``--json`` was passed."""
     context = click.get_current_context(silent=True)
     return context is not None and bool(context.meta.get(_JSON))
 
 
 def is_for_people() -> bool:
-    """Whether to print for people rather than for programs."""
+    """Return True if stdout is a terminal and ``--json`` was not passed."""
     return not is_json_chosen() and sys.stdout.isatty()
 
 
 def print_json(value: object) -> None:
-    """Print one line of JSON, at once."""
+    """Print a value as one line of JSON and flush stdout."""
     sys.stdout.write(visible_json(msgspec.json.encode(value).decode()) + "\n")
     sys.stdout.flush()
 
 
 def print_instances(records: Iterable[Record], note: str) -> None:
-    """Print a table of instances, without the columns that are empty."""
+    """Print a table of instances, omitting empty columns."""
     rows = [_instance_row(record) for record in sorted(records, key=lambda r: r.instance.id)]
     shown = [n for n in range(len(_COLUMNS)) if n < _ALWAYS_SHOWN or any(row[n] for row in rows)]
     print_table([_COLUMNS[n] for n in shown], [[row[n] for n in shown] for row in rows], note)
@@ -78,9 +78,10 @@ def print_instances(records: Iterable[Record], note: str) -> None:
 def print_table(
     headings: Sequence[str], rows: "Iterable[Sequence[str | Text]]", *notes: str
 ) -> None:
-    """Print a table, and below it notes of one line each.
+    """Print a table, followed by one line for each note.
 
-    Nothing is cut.  Where the terminal is too narrow, each row is printed as a paragraph.
+    Values are never truncated. If the terminal is too narrow for a table, each row is printed as a
+    block of heading and value pairs.
     """
     from rich import box
     from rich.console import Console
@@ -106,7 +107,7 @@ def print_table(
 
 
 def _width_min(headings: Sequence[str], rows: "Sequence[Sequence[Text]]") -> int:
-    """How wide the terminal must be for a table."""
+    """Return the minimum terminal width that the table needs."""
     widths = [len(heading) for heading in headings]
     for row in rows:
         widths = [max(width, cell.cell_len) for width, cell in zip(widths, row, strict=True)]
@@ -120,7 +121,7 @@ def _width_min(headings: Sequence[str], rows: "Sequence[Sequence[Text]]") -> int
 def _print_paragraphs(
     console: "Console", headings: Sequence[str], rows: "Sequence[Sequence[Text]]"
 ) -> None:
-    """Print a line for each cell that is not empty."""
+    """Print each row as a block, with one line per non-empty cell."""
     width = max(map(len, headings))
     for row in rows:
         for heading, cell in zip(headings, row, strict=True):
@@ -130,7 +131,7 @@ def _print_paragraphs(
 
 
 def print_line(*cells: "str | Text") -> None:
-    """Print the cells that are not empty, in one line."""
+    """Print the non-empty cells on one line."""
     from rich.console import Console
 
     console = Console(highlight=False, soft_wrap=True)
@@ -139,37 +140,37 @@ def print_line(*cells: "str | Text") -> None:
 
 
 def print_warning(unready_reason: str) -> None:
-    """Print in red what is wrong, if anything is."""
+    """Print a warning in red, unless it is empty."""
     if unready_reason:
         click.secho(visible(unready_reason), fg="red", bold=True)
 
 
 def styled(text: str, style: str) -> "Text":
-    """A cell in colour."""
+    """Return the text with a rich style applied and its control characters escaped."""
     from rich.text import Text
 
     return Text(visible(text), style)
 
 
 def health_text(record: Record) -> "Text":
-    """A record's health, and whether its connection was lost."""
+    """Return the record's health in color, marked as suspect if its connection was lost."""
     text = status_text(record.health)
     return text.append(" (suspect)", "red") if record.suspect else text
 
 
 def status_text(status: Health | CheckStatus) -> "Text":
-    """The health of an instance, or the status of a check, in its colour."""
+    """Return an instance health or check status in its color."""
     return styled(status, _STYLES[status])
 
 
 def freshness_text(revision: int, age_ms: int, source: str) -> str:
-    """How fresh an answer is."""
+    """Format the time, source and revision of a result."""
     as_of = time_text(round(time.time() * 1000) - age_ms)
     return f"as of {as_of}, from {source}, revision {revision}"
 
 
 def time_text(at_ms: int) -> str:
-    """Unix time as local time, with the date unless it is today."""
+    """Format Unix milliseconds as local time, omitting the date if it is today."""
     at = time.localtime(at_ms / 1000)
     is_today = time.strftime("%F", at) == time.strftime("%F")
     return time.strftime("%T" if is_today else "%F %T", at)
@@ -194,7 +195,7 @@ def _instance_row(record: Record) -> "list[str | Text]":
 
 
 def size_text(count: int) -> str:
-    """So many bytes, in the unit that suits them."""
+    """Format a byte count with a suitable unit, such as kB or MB."""
     from rich.filesize import decimal
 
     return decimal(count)

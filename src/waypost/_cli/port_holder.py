@@ -1,8 +1,8 @@
-"""Whether a port is free, which process listens on it, and whether that accepts connections.
+"""Helpers for finding out whether a port is in use and which process is listening on it.
 
-Linux tells by /proc (proc(5)): ``net/tcp`` gives the inode of the listening socket, and one of the
-descriptors in ``*/fd`` is a link to that inode.  Other systems have no
-such files, and other users' processes hide their descriptors; then None is returned.
+The lookup uses Linux's /proc (see proc(5)). ``net/tcp`` lists the inode of the listening socket,
+and the owning process has a link to that inode in its ``fd`` directory. The owner cannot be found
+on other systems, or if it belongs to another user.
 """
 
 import contextlib
@@ -18,10 +18,11 @@ _UDP: Final = ("udp", "udp6")
 _LOCAL, _STATE, _QUEUES, _INODE = 1, 3, 4, 9
 _LISTEN: Final = "0A"
 _COMMAND_CHARS_MAX: Final = 80
+"""The length at which a command line is truncated, to keep error messages readable."""
 
 
 class PortHolder(msgspec.Struct, frozen=True, gc=False):
-    """A process that listens on a port."""
+    """A process that is listening on a port."""
 
     pid: int
     command: str
@@ -31,7 +32,7 @@ class PortHolder(msgspec.Struct, frozen=True, gc=False):
 
 
 def bind_error(host: str, port: int, kind: int = socket.SOCK_STREAM) -> OSError | None:
-    """Why a program cannot listen there; None if it can."""
+    """Try to bind to an address, and return the error, or None on success."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, kind) as trial:
         if kind == socket.SOCK_STREAM:
@@ -44,7 +45,7 @@ def bind_error(host: str, port: int, kind: int = socket.SOCK_STREAM) -> OSError 
 
 
 def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
-    """The process that listens on ``port``; None if it cannot be found out."""
+    """Return the process that is listening on ``port``, or None if it cannot be determined."""
     inodes = {fields[_INODE] for fields in _listening(port, proc)}
     if not inodes:
         return None
@@ -56,12 +57,12 @@ def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
 
 
 def count_waiting(port: int) -> int:
-    """How many connections to ``port`` the system holds, and no program has accepted yet."""
+    """Return the number of connections waiting in the accept queue of ``port``."""
     return sum(int(fields[_QUEUES].rpartition(":")[2], 16) for fields in _listening(port, _PROC))
 
 
 def takes_datagrams(port: int) -> bool:
-    """Whether some program has ``port`` of UDP."""
+    """Return True if a UDP socket is bound to ``port``."""
     return bool(_sockets(port, _UDP, _PROC))
 
 
@@ -70,7 +71,7 @@ def _listening(port: int, proc: Path) -> list[list[str]]:
 
 
 def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    """The lines of the sockets with this local port, as fields."""
+    """Return the rows of the given /proc/net tables that have this local port, split into fields."""
     found: list[list[str]] = []
     for table in tables:
         with contextlib.suppress(OSError):
@@ -80,7 +81,7 @@ def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
 
 
 def _holds(process: Path, targets: set[str]) -> bool:
-    with contextlib.suppress(OSError):  # it ended meanwhile, or belongs to somebody else
+    with contextlib.suppress(OSError):  # The process has exited or belongs to another user.
         for descriptor in (process / "fd").iterdir():
             with contextlib.suppress(OSError):
                 if str(descriptor.readlink()) in targets:

@@ -1,4 +1,4 @@
-"""``waypost cluster recover``: restarts a cluster that has lost a majority for good."""
+"""The ``waypost cluster recover`` command, for clusters that have permanently lost quorum."""
 
 import sys
 from pathlib import Path
@@ -27,23 +27,24 @@ if TYPE_CHECKING:
     "--engine",
     type=Word(["raft", "paxos"]),
     default=None,
-    help="How the survivors are to agree; as before by default.",
+    help="The consensus engine of the recovered cluster. [default: unchanged]",
 )
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="Do it, without a question: writes that only the lost nodes held are gone.",
+    help="Skip the confirmation prompt. Writes stored only on the lost nodes are discarded.",
 )
 @json_option
 def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss: bool) -> int:
-    """Begin again from the DATA_DIRs of the nodes that survive, all of them stopped.
+    """Recover a cluster that has permanently lost quorum.
 
-    Shows what each holds and what would be lost, asks, and writes an epoch with a new lineage: the
-    lost nodes, should they come back, are refused.  A node alone is enough; the others join it.
-    Keep copies of the directories.
+    Stop all surviving nodes, back up their data directories, and pass the directories as arguments.
+    The command shows the state of each node and the possible data loss, and prompts for
+    confirmation. It then starts a new epoch that rejects the lost nodes if they return. One
+    surviving node is enough, and other nodes can join it later.
 
     \b
-    Exit codes: 0 written, 5 not written because nobody agreed.
+    Exit codes: 0 recovered, 5 not confirmed (nothing was changed).
     """
     require_server()
     from waypost._server.cluster.disaster_recovery import force, plan
@@ -52,27 +53,32 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
     is_for_people = output.is_for_people()
     if is_for_people:
         output.print_table(
-            ("DIRECTORY", "NODE", "EPOCH", "LOG UP TO", "COMMITTED", "STATE THERE", "BECOMES"),
+            ("DIRECTORY", "NODE", "EPOCH", "LAST ENTRY", "COMMITTED", "STATE", "OUTCOME"),
             map(_row, recovery.survivors),
             *_warnings(recovery),
         )
     agreed = accept_data_loss
     if not agreed and is_for_people and sys.stdin.isatty():
-        agreed = _confirm("Write this, and give up what only the lost nodes held?")
+        agreed = _confirm(
+            "Recover the cluster and discard any writes stored only on the lost nodes?"
+        )
     if agreed:
         force(recovery)
     if not is_for_people:
         output.print_json(_as_json(recovery, agreed))
     elif agreed:
         starts = [each.name for each in recovery.survivors if each.is_taken]
-        echo(f"Written.  Start {' and '.join(starts)} as before; let the others join anew.")
+        echo(
+            f"Recovery is complete. Start {' and '.join(starts)} as before, then add the "
+            "other nodes as new members."
+        )
     else:
-        echo("Nothing was changed.  --accept-data-loss writes it without a question.")
+        echo("Nothing was changed. Pass --accept-data-loss to recover without a prompt.")
     return exits.OK if agreed else exits.NOT_AS_WANTED
 
 
 def _confirm(question: str) -> bool:
-    """Ask on standard output: ``click.confirm`` asks on standard error, which may be elsewhere."""
+    """Prompt on stdout. ``click.confirm`` can prompt on stderr, which may be redirected."""
     print(f"{question} [y/N] ", end="", flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
@@ -94,23 +100,24 @@ def _row(survivor: "Survivor") -> list[str]:
 def _warnings(recovery: "Recovery") -> list[str]:
     last = recovery.last
     lines = [
-        f"Kept: everything up to entry {last}; known to be committed: up to {recovery.surely}.",
-        f"Lost: whatever was acknowledged after entry {last} by nodes that are not here.",
+        f"All entries up to {last} will be retained. Entries up to {recovery.surely} are known to "
+        "be committed.",
+        f"Any writes that the missing nodes acknowledged after entry {last} will be lost.",
     ]
     if recovery.last > recovery.surely:
         lines.append(
-            f"Entries {recovery.surely + 1} to {recovery.last} may never have been acknowledged, "
-            "and become so."
+            f"Entries {recovery.surely + 1} to {recovery.last} will be committed, although they "
+            "may never have been acknowledged."
         )
     lines += [
-        f"{each.path}: {each.dropped} entries of its own are dropped."
+        f"{each.dropped} entries that exist only in {each.path} will be discarded."
         for each in recovery.survivors
         if each.dropped
     ]
     if not recovery.is_needed:
         lines.append(
-            f"These are a majority of the {recovery.members_before} members: start them, and they "
-            "go on by themselves, without any loss.  Recover only if they cannot."
+            f"These nodes are a majority of the {recovery.members_before} members, so they should "
+            "resume without data loss when you start them. Only recover if that fails."
         )
     return lines
 

@@ -1,4 +1,4 @@
-"""``waypost resolve NAME``: which instances a consumer should use now."""
+"""The ``waypost resolve`` command, which looks up the instances of a service."""
 
 import time
 from typing import Any
@@ -18,43 +18,46 @@ from waypost.errors import NoInstance, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 
 
-@click.command(short_help="Show the instances to use now.")
+@click.command(short_help="Look up the instances of a service.")
 @click.argument("name")
-@click.option("--one", is_flag=True, help="Choose one of them.")
+@click.option("--one", is_flag=True, help="Pick a single instance.")
 @click.option(
     "--policy",
     type=Word(sorted(POLICIES)),
-    help="How --one chooses: by least response time unless you say.",
+    help="The load-balancing policy for --one. [default: least response time]",
 )
 @click.option(
     "--health",
     type=Word(["resolvable", "any", *HEALTHS]),
     default="resolvable",
     show_default=True,
-    help="Only of this health; 'resolvable' are those that should be used, 'any' is all.",
+    help="Only show instances in this health state. 'resolvable' matches the instances that "
+    "should receive traffic, and 'any' matches all.",
 )
-@click.option("--tag", "tags", multiple=True, help="Only with this tag; repeatable.")
-@click.option("--zone", default="", help="Only in this zone.")
+@click.option(
+    "--tag", "tags", multiple=True, help="Only show instances with this tag. Can be repeated."
+)
+@click.option("--zone", default="", help="Only show instances in this zone.")
 @click.option(
     "--meta",
     type=pair,
     metavar="KEY=VALUE",
     multiple=True,
-    help="Only with this pair; repeatable.",
+    help="Only show instances with this metadata entry. Can be repeated.",
 )
 @click.option(
     "--consistency",
     type=Word(["default", "linearizable"]),
     default="default",
     show_default=True,
-    help="'linearizable' sees every write that was acknowledged before.",
+    help="Use 'linearizable' to see every write acknowledged before this command.",
 )
-@click.option("--max-stale", type=duration, help="Fail rather than answer from older data.")
+@click.option("--max-stale", type=duration, help="Fail if the data is older than this duration.")
 @click.option(
     "--at",
     "at_ms",
     type=parse_local_time,
-    help="As it was then: 02:50, 2h, or a date with its time.",
+    help="Show the instances at a past time, such as 2h (ago), 02:50 or 2026-12-24T02:50.",
 )
 @client_command("resolve {name!r}")
 async def resolve(
@@ -66,33 +69,36 @@ async def resolve(
     at_ms: int | None,
     **conditions: Any,
 ) -> None:
-    """Show the instances of a service that a consumer should use now.
+    """Show the instances of the service NAME that should receive traffic.
 
-    While no registry answers, the last known answer is shown, with a warning on stderr.
-    NAME.SITE asks for the instances at one site.
+    If the registry is unreachable, the last cached result is shown, with a warning on stderr. Use
+    NAME.SITE to look up the instances at a specific site.
 
     \b
-    Exit codes: 0 found, 1 unknown name, 2 known but none to be used,
-    3 no answer and nothing cached.
+    Exit codes: 0 success, 1 unknown service, 2 no usable instance,
+    3 registry unavailable and no cached result.
     """
     if policy is not None and not one:
-        raise click.UsageError("--policy says how --one chooses: add --one")
+        raise click.UsageError("--policy requires --one.")
     if at_ms is not None:
         from waypost._cli.history import print_service_at
 
         if at_ms > (time.time() + 1) * 1000:
-            raise click.UsageError("--at is in the future: give a moment that has passed")
+            raise click.UsageError("The time given for --at is in the future. Specify a past time.")
         if one:
-            raise click.UsageError("--one chooses among the present instances: leave out --at")
+            raise click.UsageError("--one and --at are mutually exclusive.")
         query = Query(conditions["health"], conditions["tags"], conditions["zone"], meta=dict(meta))
         await print_service_at(registry, name, at_ms, query)
         return
     result = await registry.resolve(name, meta=dict(meta), **conditions)
     if result.source in ("cache", "disk"):
-        warn(f"no registry answers: this is what was last known, {result.age:.0f} s ago")
+        warn(f"The registry is unreachable. Showing a cached result from {result.age:.0f} s ago.")
     records = result.records
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
-        warn(f"no link to site {', '.join(cut_off)}: this is how it was {result.age:.0f} s ago")
+        warn(
+            f"Site {', '.join(cut_off)} is unreachable. Showing its instances as of "
+            f"{result.age:.0f} s ago."
+        )
     if one and records:
         pool = Pool(policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
         pool.replace(records)
@@ -112,15 +118,16 @@ async def resolve(
 
 
 async def _explain_none(registry: "waypost.Registry", name: str) -> None:
-    """Raise why nothing was found."""
+    """Raise an error that explains why the result is empty."""
     registered = (await registry.resolve(name, health="any")).records
     if not registered:
         raise UnknownService(
-            "no instance is registered: check the name, or start a provider ('waypost services' "
-            "lists what there is)"
+            "No instance is registered. Check the name with 'waypost services', or start a "
+            "provider."
         )
     if resolvable(registered):
         raise NoInstance(
-            f"{len(registered)} registered, and none of them meets the conditions: leave some out"
+            f"None of the {len(registered)} registered instances matches the filters. Try fewer "
+            "filters."
         )
     raise NoInstance(why_none(name, registered))

@@ -1,4 +1,4 @@
-"""``waypost services``, ``checks`` and ``status``: what a registry holds, and how it is."""
+"""The read-only commands ``waypost services``, ``checks`` and ``status``."""
 
 from typing import Final, cast
 
@@ -14,13 +14,14 @@ from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import SiteStatus
 
 OUTPUT_CHARS: Final = 160
+"""The length at which check output is truncated in the table. The JSON output is complete."""
 
 
 @click.command()
-@click.option("--site", default="", metavar="NAME", help="Those of another site.")
+@click.option("--site", default="", metavar="NAME", help="List the services of another site.")
 @client_command("list the services")
 async def services(registry: "waypost.Registry", site: str) -> None:
-    """List every service that has an instance."""
+    """List all services that have instances."""
     listed = await registry.services(site)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
@@ -42,7 +43,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
             }
         )
     elif not listed.services:
-        echo(f"No service is registered yet ({note}).")
+        echo(f"No services are registered yet ({note}).")
     else:
         rows = [
             (
@@ -56,14 +57,14 @@ async def services(registry: "waypost.Registry", site: str) -> None:
         output.print_table(("SERVICE", "INSTANCES", "USABLE", "LAST CHANGE"), rows, note)
 
 
-@click.command(short_help="Show what health checks found.")
+@click.command(short_help="Show the health checks of a service.")
 @click.argument("name")
 @client_command("show the checks of {name!r}")
 async def checks(registry: "waypost.Registry", name: str) -> None:
-    """Show the health checks of a service's instances, the worst first, and what they found last.
+    """Show the health checks of the service NAME and their last output, worst status first.
 
     \b
-    Exit codes: 0 shown, 3 no registry answers.
+    Exit codes: 0 success, 3 registry unavailable.
     """
     found = await registry.checks(name)
     if not output.is_for_people():
@@ -87,8 +88,8 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
         )
     elif not found.checks:
         echo(
-            f"{name!r} has no health checks: 'waypost register --check' asks for them "
-            "('waypost services' lists what there is)."
+            f"{name!r} has no health checks. Add one with 'waypost register --check', or check "
+            "the name with 'waypost services'."
         )
     else:
         rows = [
@@ -96,7 +97,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
                 state.id or f"node {state.node}",
                 state.check.id,
                 output.status_text(state.status),
-                " ".join(state.output.split())[:OUTPUT_CHARS] or "nothing found yet",
+                " ".join(state.output.split())[:OUTPUT_CHARS] or "no output yet",
             )
             for state in found.checks
         ]
@@ -104,13 +105,13 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
         output.print_table(("INSTANCE", "CHECK", "STATUS", "LAST OUTPUT"), rows, note)
 
 
-@click.command(short_help="Show how the registry is.")
-@client_command("ask for the status")
+@click.command(short_help="Show the status of a node.")
+@client_command("get the status")
 async def status(registry: "waypost.Registry") -> int:
-    """Show how the registry is: what it holds, who leads, whether it takes writes.
+    """Show the status of a node, including its leader, catalog size and any warnings.
 
     \b
-    Exit codes: 0 it takes writes, 5 it does not, and says why.
+    Exit codes: 0 the node accepts writes, 5 it does not (the reason is printed).
     """
     node = await registry.status()
     shown = msgspec.structs.asdict(node)

@@ -1,4 +1,4 @@
-"""``waypost snapshot save|restore|inspect``: backups, and what is in a file or a directory."""
+"""The ``waypost snapshot`` commands, which save, inspect and restore backups."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.client_calls import report_failure
 from waypost._cli.options import is_given, json_option, server_option
-from waypost._cli.terminal import echo
+from waypost._cli.terminal import echo, sentence
 from waypost._client.admin import read_backup
 from waypost.errors import CorruptData, Unavailable, WaypostError
 
@@ -29,13 +29,16 @@ if TYPE_CHECKING:
     )
 
 _READ_BYTES: Final = 1 << 18
+"""The download chunk size. Large enough to make the per-read overhead negligible."""
 _HTTP_TIMEOUT_S: Final = 30.0
+"""The socket timeout. It gives the node time to prepare a large snapshot."""
 _PROGRESS_EVERY_S: Final = 0.1
+"""The minimum time between progress updates, to avoid flooding the terminal."""
 
 
-@click.group(short_help="Back up, look into backups, restore.")
+@click.group(short_help="Save, inspect and restore backups.")
 def snapshot() -> None:
-    """Back up what a registry holds, look into backups and data directories, restore."""
+    """Save and restore backups, or inspect a backup or data directory."""
 
 
 @snapshot.command()
@@ -46,25 +49,28 @@ def snapshot() -> None:
     "http_address",
     envvar="WAYPOST_HTTP",
     metavar="HOST:PORT",
-    help="Ask a node by HTTP instead, at this address.  [env: WAYPOST_HTTP, where neither --server "
-    "nor $WAYPOST says which registry]",
+    help="Download the snapshot from this HTTP address instead. [env: WAYPOST_HTTP, used only "
+    "if neither --server nor $WAYPOST is set]",
 )
 @click.option(
     "--stale",
     is_flag=True,
-    help="Take what that node knows, without asking a majority whether it is the newest.",
+    help="Save the node's local state without confirming with a quorum that it is current.",
 )
 @json_option
 def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
-    """Write what the registry holds now into FILE, which only you can read.
+    """Save a snapshot of the registry to FILE.
 
-    The state is that of one moment, with everything that was acknowledged before; the registry
-    goes on meanwhile.  FILE appears when it is whole and verified.
+    The snapshot is consistent and includes all previously acknowledged writes. The registry keeps
+    serving requests during the backup. FILE is created only after the snapshot has been verified,
+    and is readable only by you.
     """
     from waypost._server.cluster.inspection import inspect_snapshot
 
     if file.exists() and not file.is_file():
-        raise click.UsageError(f"{file} is not a file: name one, and copy it from there")
+        raise click.UsageError(
+            f"{file} is not a regular file. Save the snapshot to a regular file, then copy it."
+        )
     consistency: Consistency = "default" if stale else "linearizable"
     by_http = http_address if _is_by_http() else None
     chunks = _by_http(by_http, consistency) if by_http else read_backup(server, consistency)
@@ -75,7 +81,9 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
         asyncio.run(_write(part, chunks))
         found, contents = inspect_snapshot(part)
         if found.damage or contents is None:
-            raise CorruptData(f"the snapshot arrived damaged: {found.damage}: try again")
+            raise CorruptData(
+                f"The downloaded snapshot is corrupt. {sentence(found.damage)} Try again."
+            )
         part.rename(file)
         _sync_directory(file.absolute().parent)
     except WaypostError as error:
@@ -87,25 +95,25 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
     if output.is_for_people():
-        echo(f"{file}: {output.size_text(found.bytes)}, {_contents_text(contents)}")
+        echo(f"Saved {file} ({output.size_text(found.bytes)}) with {_contents_text(contents)}.")
     else:
         output.print_json({"file": str(file), "bytes": found.bytes, "contents": contents})
     return exits.OK
 
 
 def _is_by_http() -> bool:
-    """Whether an HTTP address is what says which registry is meant."""
+    """Return True if the HTTP address takes precedence over the other connection options."""
     source = click.get_current_context().get_parameter_source
     given = click.core.ParameterSource.COMMANDLINE
     if source("http_address") is given:
         if source("server") is given:
-            raise click.UsageError("--server and --http both name a registry: leave one out")
+            raise click.UsageError("--server and --http are mutually exclusive.")
         return True
     return not any(map(is_given, ("server", "data_dir", "secret_file")))
 
 
 async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
-    """Fill a file and make it durable; a terminal shows how much has arrived."""
+    """Write the chunks to a file and fsync it, showing progress if stderr is a terminal."""
     is_shown = not output.is_json_chosen() and sys.stderr.isatty()
     written, began = 0, time.monotonic()
     shown_at = began
@@ -124,7 +132,7 @@ async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
 
 
 async def _by_http(address: str, consistency: "Consistency") -> AsyncIterator[bytes]:
-    """The file of a snapshot, piece by piece, from a node's HTTP port."""
+    """Download a snapshot from a node's HTTP API and yield it in chunks."""
     import urllib.error
     import urllib.request
 
@@ -139,12 +147,13 @@ async def _by_http(address: str, consistency: "Consistency") -> AsyncIterator[by
         raise Unavailable(_problem(error.read()) or str(error)) from None
     except urllib.error.URLError as error:
         raise Unavailable(
-            f"{error.reason}: name a node with --server, or its HTTP address with --http"
+            f"The HTTP request failed ({error.reason}). Check the address in --http, or connect "
+            "with --server instead."
         ) from None
 
 
 def _problem(body: bytes) -> str:
-    """The words of a problem document (RFC 9457)."""
+    """Return the ``detail`` field of an RFC 9457 problem document, or an empty string."""
     try:
         return str(msgspec.json.decode(body, type=dict[str, object]).get("detail", ""))
     except msgspec.MsgspecError:
@@ -163,9 +172,13 @@ def _sync_directory(path: Path) -> None:
 @click.argument("path", type=click.Path(exists=True, path_type=Path))
 @json_option
 def inspect(path: Path) -> int:
-    """Show what a snapshot FILE or a data DIRECTORY holds, and what of it is damaged.
+    """Inspect a snapshot file or a data directory.
 
-    Nothing is changed.  Exits with 65 if something is damaged.
+    The command summarizes the contents of PATH and reports any corruption. It does not modify any
+    files.
+
+    \b
+    Exit codes: 0 success, 65 corrupt data.
     """
     from waypost._server.cluster.inspection import inspect_directory, inspect_snapshot
 
@@ -193,23 +206,36 @@ def inspect(path: Path) -> int:
     type=click.Path(file_okay=False, path_type=Path),
     required=True,
     metavar="DIR",
-    help="Where to make it; must not exist, or be empty.",
+    help="The data directory to create. If it already exists, it must be empty.",
 )
-@click.option("--name", default="local", show_default=True, metavar="NODE", help="Of the node.")
+@click.option(
+    "--name",
+    default="local",
+    show_default=True,
+    metavar="NODE",
+    help="The name of the restored node.",
+)
 @click.option(
     "--secret-file",
     type=click.Path(exists=True, dir_okay=False),
     metavar="FILE",
-    help="The secret of the cluster that it comes from, so that this one proves itself by it, too.",
+    help="The secret of the original cluster. The restored cluster then keeps the same "
+    "fingerprint.",
 )
-@click.option("--revoke-all", is_flag=True, help="End all tokens; 'waypost rotate' makes new ones.")
+@click.option(
+    "--revoke-all",
+    is_flag=True,
+    help="Revoke all tokens in the snapshot. Issue new ones with 'waypost rotate'.",
+)
 @json_option
 def restore(
     file: Path, data_dir: Path, name: str, secret_file: str | None, revoke_all: bool
 ) -> int:
-    """Make a new data directory from a snapshot FILE: a cluster of one, to be served and grown.
+    """Create a data directory from the snapshot in FILE.
 
-    It is a new cluster with a lineage of its own, going on from the snapshot's revision.
+    The result is a new single-node cluster that continues from the snapshot's revision. It has a
+    new identity, so nodes of the original cluster cannot connect to it. Start it with 'waypost
+    serve', then add more nodes.
     """
     from waypost._server.cluster.restore import restore as restore_into
     from waypost._server.pki.cluster_secret import read_cluster_secret
@@ -221,12 +247,16 @@ def restore(
         return exits.OK
     named = "" if name == "local" else f" --name {name}"
     echo(
-        f"{data_dir}: {_contents_text(restored.contents)}",
-        f"a new cluster {restored.cluster}, from a snapshot of {restored.from_cluster}",
-        f"start it:  waypost serve --data-dir {data_dir}{named}",
+        f"Restored {_contents_text(restored.contents)} to {data_dir}.",
+        f"Created the new cluster {restored.cluster} from a snapshot of cluster "
+        f"{restored.from_cluster}.",
+        f"Start it with: waypost serve --data-dir {data_dir}{named}",
     )
     if restored.identities:
-        echo(f"tokens work again, even if revoked since: {', '.join(restored.identities)}")
+        echo(
+            "The tokens of these identities are valid again, even if they were revoked after "
+            f"the snapshot: {', '.join(restored.identities)}."
+        )
     return exits.OK
 
 
@@ -235,26 +265,27 @@ def _print_directory(found: "DirectoryContents") -> None:
         ("cluster", found.cluster),
         ("node", f"{found.node:08x}"),
         *_epoch_rows("epoch", found.epoch),
-        *_epoch_rows("on its way to epoch", found.left),
-        ("log", f"{found.first} to {found.last}, committed to {found.commit} at least"),
-        ("last entry's ballot", found.last_ballot),
+        *_epoch_rows("pending epoch", found.left),
+        ("log", f"entries {found.first} to {found.last}, committed at least up to {found.commit}"),
+        ("last ballot", found.last_ballot),
         ("log files", f"{found.segments}, {output.size_text(found.log_bytes)}"),
         *(
-            (each.file, each.damage or f"at {each.index}, {output.size_text(each.bytes)}")
+            (each.file, each.damage or f"index {each.index}, {output.size_text(each.bytes)}")
             for each in found.snapshots
         ),
-        *_contents_rows("holds", found.contents),
+        *_contents_rows("contents", found.contents),
     ]
     if found.whole is not None:
-        rows += _contents_rows("with what may be uncommitted", found.whole)
+        rows += _contents_rows("including uncommitted entries", found.whole)
     if found.unreadable:
         rows.append(("unreadable entries", ", ".join(_ranges(found.unreadable))))
     if found.is_suspect:
-        rows.append(("in doubt", "acknowledged writes or promises may be missing"))
+        rows.append(("warning", "Acknowledged writes or votes may be missing."))
     notes = list(found.damage)
     if found.in_use_by:
         notes.append(
-            f"process {found.in_use_by} runs on it: what it is writing now may be seen half"
+            f"The directory is in use by process {found.in_use_by}, so writes in progress may "
+            "appear incomplete."
         )
     output.print_table(("", found.path), rows, *notes)
 
@@ -269,7 +300,7 @@ def _snapshot_rows(found: "SnapshotFile", contents: "Contents | None") -> list[t
         ("index", str(found.index)),
         *_epoch_rows("epoch", found.epoch),
         ("sha256", found.sha256),
-        *_contents_rows("holds", contents),
+        *_contents_rows("contents", contents),
     ]
 
 
@@ -285,7 +316,7 @@ def _epoch_rows(title: str, epoch: "EpochReport | None") -> list[tuple[str, str]
 
 def _contents_rows(title: str, contents: "Contents | None") -> list[tuple[str, str]]:
     if contents is None:
-        return [(title, "cannot be read")]
+        return [(title, "unreadable")]
     return [(title, _contents_text(contents)), ("digest", contents.digest)]
 
 
@@ -306,7 +337,7 @@ def _contents_text(contents: "Contents") -> str:
 
 
 def _ranges(numbers: list[int]) -> Iterator[str]:
-    """Numbers in ascending order, each run of them as one."""
+    """Yield the sorted numbers as text, collapsing consecutive numbers into ranges."""
     first = 0
     for at, number in enumerate(numbers, 1):
         if at == len(numbers) or numbers[at] != number + 1:

@@ -1,4 +1,4 @@
-"""``waypost sync``: keep copies of one registry's instances in another."""
+"""The ``waypost sync`` command, which mirrors instances from one registry to another."""
 
 import os
 import select
@@ -21,41 +21,52 @@ if TYPE_CHECKING:
     from waypost._server.sync.reconciler import SyncStep
 
 HOLD: Final = "5m"
+"""The default for ``--hold``. It gives a restarted source time to get its registrations back."""
 ROWS_MAX: Final = 200
+"""The maximum number of table rows, to avoid flooding the terminal. JSON output is complete."""
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 
 @click.command()
 @click.argument("operation", type=Word(["diff", "remove"]), required=False, metavar="[diff|remove]")
-@click.option("--from", "from_url", required=True, metavar="URL", help="The registry to read.")
+@click.option("--from", "from_url", required=True, metavar="URL", help="The source registry.")
 @click.option(
     "--to",
     "to_url",
     default="waypost://",
     metavar="URL",
-    help="The registry that gets the copies.  [default: the one in $WAYPOST]",
+    help="The target registry. [default: $WAYPOST]",
 )
-@click.option("--both-ways", "--both", is_flag=True, help="Copy in the other direction, too.")
+@click.option(
+    "--both-ways", "--both", is_flag=True, help="Also copy instances from the target to the source."
+)
 @click.option(
     "--service",
     "services",
     multiple=True,
     metavar="NAME",
-    help="Only this service, or all that match, as in 'shop-*'; may be repeated.",
+    help="Only copy this service, or the services that match a pattern such as 'shop-*'. Can "
+    "be repeated.",
 )
 @click.option(
     "--hold",
     type=duration,
     default=HOLD,
     show_default=True,
-    help="How long copies stay when most instances disappear at once.",
+    help="How long to retain the copies if most source instances disappear at the same time.",
 )
-@click.option("--dry-run", is_flag=True, help="Show what would be written, and end.")
-@click.option("--from-token-file", type=_FILE, help="A token, or USER:PASSWORD, for --from.")
-@click.option("--to-token-file", type=_FILE, help="The same for --to.")
-@click.option("--from-ca", type=_FILE, help="Use TLS with --from, and trust this CA.")
-@click.option("--to-ca", type=_FILE, help="The same for --to.")
-@click.option("-v", "--verbose", count=True, help="Log each write.")
+@click.option(
+    "--dry-run", is_flag=True, help="Show the planned changes and exit without applying them."
+)
+@click.option(
+    "--from-token-file", type=_FILE, help="A file with the token or USER:PASSWORD for the source."
+)
+@click.option(
+    "--to-token-file", type=_FILE, help="A file with the token or USER:PASSWORD for the target."
+)
+@click.option("--from-ca", type=_FILE, help="Connect to the source with TLS and trust this CA.")
+@click.option("--to-ca", type=_FILE, help="Connect to the target with TLS and trust this CA.")
+@click.option("-v", "--verbose", count=True, help="Log every write.")
 @json_option
 def sync(
     operation: str | None,
@@ -66,19 +77,20 @@ def sync(
     verbose: int,
     **given: Any,
 ) -> int:
-    """Copy instances between two registries, until it is stopped.
+    """Continuously copy instances between two registries.
 
-    The copies stay when it ends.  'waypost sync diff' shows what differs and why, and exits with 5
-    if anything does.  'waypost sync remove' removes the copies.
+    The copies remain after the command exits. Use 'waypost sync remove' to delete them. 'waypost
+    sync diff' lists the differences between the registries and exits with code 5 if there are any.
 
     \b
-    consul://HOST:8500[?dc=NAME]
-    etcd://HOST:2379[/PREFIX][?layout=grpc|go-zero|dynamo]
-    eureka://HOST:8761
-    kubernetes://[HOST:6443]/NAMESPACE
-    nacos://HOST:8848[?namespace=ID&groups=A,B]
-    waypost://HOST:8300
-    zookeeper://HOST:2181[/PATH][?layout=curator|spring|dubbo]
+    Registry URLs:
+      consul://HOST:8500[?dc=NAME]
+      etcd://HOST:2379[/PREFIX][?layout=grpc|go-zero|dynamo]
+      eureka://HOST:8761
+      kubernetes://[HOST:6443]/NAMESPACE
+      nacos://HOST:8848[?namespace=ID&groups=A,B]
+      waypost://HOST:8300
+      zookeeper://HOST:2181[/PATH][?layout=curator|spring|dubbo]
     """
     import asyncio
 
@@ -97,26 +109,31 @@ def sync(
     log_to_stderr(verbose)
     if operation == "remove":
         steps = asyncio.run(work.remove_copies(dry_run=dry_run))
-        _print_steps(steps, "There are no copies.")
+        _print_steps(steps, "There are no copies to remove.")
         return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
     if operation == "diff" or dry_run:
         steps = asyncio.run(work.differences())
-        # A wrong layout must not look like a finished sync.
+        # With the wrong layout, no source entry is readable. Don't report that as being in sync.
         is_blind = source.unreadable and all(
             entry.source for each in source.services.values() for entry in each.values()
         )
-        _print_steps(steps, "No instance could be read." if is_blind else "Nothing differs.")
+        _print_steps(
+            steps,
+            "No instances could be read from the source."
+            if is_blind
+            else "The registries are in sync.",
+        )
         return exits.NOT_AS_WANTED if operation and (steps or is_blind) else exits.OK
     asyncio.run(run_until_stopped(work))
     return exits.OK
 
 
 async def run_until_stopped(work: "Sync") -> None:
-    """Run a sync until a signal comes.  A program that reads the output gets its events as JSON."""
+    """Run a sync until SIGTERM or SIGINT, printing JSON events if the output is piped."""
     import asyncio
 
     def report(event: dict[str, object]) -> None:
-        with suppress(OSError):  # a sync does not wait for its reader
+        with suppress(OSError):  # Drop the event rather than block on a slow reader.
             if not is_for_people() and select.select([], [sys.stdout], [], 0)[1]:
                 print_json(event)
 
@@ -132,7 +149,7 @@ async def run_until_stopped(work: "Sync") -> None:
 
 
 def run_as_child() -> None:
-    """Run the command line for ``serve --sync``, and end when the node does."""
+    """Run the command line as a child of ``serve --sync``, and exit when the node exits."""
     import threading
 
     from waypost._cli.main import main
@@ -166,9 +183,9 @@ def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
     else:
         shown = ("in", "action", "service", "address", "why")
         counts = Counter(row["action"] for row in rows)
-        more = f"; these are the first {ROWS_MAX}, and --json shows all" * (len(rows) > ROWS_MAX)
+        more = f" (showing the first {ROWS_MAX}; use --json to see all)" * (len(rows) > ROWS_MAX)
         print_table(
-            [name.upper() for name in shown],
+            ("REGISTRY", "ACTION", "SERVICE", "ADDRESS", "REASON"),
             [[row[name] for name in shown] for row in rows[:ROWS_MAX]],
             ", ".join(f"{action}: {count}" for action, count in counts.items()) + more,
         )

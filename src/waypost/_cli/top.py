@@ -1,4 +1,4 @@
-"""``waypost top``: the console's first page, in a terminal."""
+"""The ``waypost top`` command, a terminal version of the console's overview page."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -22,12 +22,12 @@ from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
 
-@click.command(short_help="Follow the members and the worst services.")
-@client_command("show the registry")
+@click.command(short_help="Show a live overview of the cluster and its services.")
+@client_command("get the overview")
 async def top(registry: "waypost.Registry") -> None:
-    """Show the members, the worst services and the latest changes, until Ctrl-C.
+    """Show a live view of the members, the least healthy services and the latest changes.
 
-    In a pipe, it prints the overview once, as JSON.
+    Press Ctrl-C to exit. When the output is piped, the overview is printed once as JSON.
     """
     first = await core_of(registry).inspect(Inspect("overview", limit=100))
     if not output.is_for_people():
@@ -43,7 +43,7 @@ async def top(registry: "waypost.Registry") -> None:
                 changes = decode_history(past).changes[:rows]
                 screen = _screen(msgspec.json.decode(now, type=Overview), changes)
             except (Unavailable, Overloaded, TimeoutError) as error:
-                screen = styled(f"The registry does not answer. {error}", "bold red")
+                screen = styled(f"The registry is not responding. {error}", "bold red")
             live.update(screen, refresh=True)
             await asyncio.sleep(1)
 
@@ -51,9 +51,9 @@ async def top(registry: "waypost.Registry") -> None:
 def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
     status = now.status
     state = (
-        styled(f"Writes are refused: {status.unready_reason}", "bold white on red")
+        styled(f"Not accepting writes. {status.unready_reason}", "bold white on red")
         if status.unready_reason
-        else styled("Writes are accepted", "green")
+        else styled("Accepting writes", "green")
     )
     counts = f"{now.matching} services, {now.down} down, {now.degraded} degraded"
     head = f"{output.time_text(status.wall_ms)}  {status.engine}"
@@ -79,7 +79,7 @@ def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
                 else "green",
             ),
             ", ".join(f"{count} {health}" for health, count in each.by_health.items())
-            or "its last instance is gone",
+            or "no instances left",
         )
         for each in now.services
     ]
@@ -87,7 +87,7 @@ def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
         styled(f"{head}  {counts}", "bold"),
         state,
         _table(("MEMBER", "ROLE", "LAG"), members),
-        _table(("SERVICE", "PICKABLE", "HEALTH"), services),
+        _table(("SERVICE", "USABLE", "HEALTH"), services),
         _table(HEADINGS, rows_of(changes[::-1], with_service=True)[::-1]),
     )
 

@@ -1,9 +1,9 @@
-"""``waypost ui``: the registry's page in the user's own browser, without a certificate warning.
+"""The ``waypost ui`` command, which opens the web console without a certificate warning.
 
-This command serves the page on loopback, and passes its requests on with the user's token, which
-the browser never sees.  Other programs and pages can reach that port, too.  So the link has a code
-that works once, for which the page gets a key that it sends in a header.  A cookie would not do:
-browsers send it to every port of a host.
+The command runs a proxy on loopback that adds the user's token to each request, so the browser
+never sees the token. Other local programs and web pages can also reach the proxy. The link
+therefore contains a one-time code, which the console exchanges for a key that it sends in a header.
+A cookie would be unsafe, because browsers send cookies to every port of a host.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.options import server_option
-from waypost._cli.terminal import echo
+from waypost._cli.terminal import echo, sentence
 from waypost._client.admin import read_certificate, read_status
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.ip import is_loopback
@@ -33,22 +33,25 @@ KEY_HEADER: Final = "X-Waypost-Key"
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
 _FILES: Final = re.compile(r"/|/console/[a-z_]+\.(js|css)")
 _TIMEOUT_S: Final = 30.0
-"""An event stream has a bookmark every ten seconds."""
+"""The upstream socket timeout. It is three times the 10 s bookmark interval of an event stream."""
 
 
-@click.command(short_help="Open the registry's page in your browser.")
+@click.command(short_help="Open the web console in your browser.")
 @click.option(
     "--port",
     type=click.IntRange(0, 65_535),
     default=0,
-    help="On this machine.  [default: a free one]",
+    help="The local port to serve the console on. [default: a free port]",
 )
 @server_option
 def ui(port: int, server: str) -> int:
-    """Show the registry's page with your token, until Ctrl-C.  The link works once."""
+    """Open the web console in your browser, authenticated with your token.
+
+    The printed link works only once. The console is available until you press Ctrl-C.
+    """
     with PageServer(port, RegistryHttp(server)) as page:
         if output.is_for_people():
-            echo(f"The page is at {page.link}", "Ctrl-C closes it.")
+            echo(f"The console is at {page.link}", "Press Ctrl-C to stop.")
             threading.Thread(target=webbrowser.open, args=[page.link], daemon=True).start()
         else:
             output.print_json({"event": "ready", "url": page.link})
@@ -58,7 +61,7 @@ def ui(port: int, server: str) -> int:
 
 
 class RegistryHttp:
-    """The HTTP door of one node of a registry; another node takes over when that is lost."""
+    """An HTTP client for one registry node. GET requests fail over to another node."""
 
     def __init__(self, server: str) -> None:
         self._server = server
@@ -69,16 +72,19 @@ class RegistryHttp:
         status, address = await read_status(self._server)
         if not status.https_port or status.mode == "open":
             if status.mode != "open" and not is_loopback(address.host):
-                raise Unavailable(f"{status.node} has no HTTPS: start it with --https-port")
+                raise Unavailable(
+                    f"Node {status.node} does not serve HTTPS. Restart it with --https-port."
+                )
             return address.host, status.http_port, None
         if status.has_users_certificate:
             return address.host, status.https_port, ssl.create_default_context()
         tls = ssl.create_default_context(cadata=(await read_certificate(self._server)).decode())
-        tls.check_hostname = False  # it signs only this registry's nodes, and any of them will do
+        # This CA signs only the registry's own nodes, and any node is acceptable.
+        tls.check_hostname = False
         return address.host, status.https_port, tls
 
     def get(self, path: str) -> http.client.HTTPResponse:
-        """Send a request with the token; raises ``OSError`` or ``WaypostError``."""
+        """Send a GET request. If the connection fails, find a reachable node and retry once."""
         try:
             return self.send(path)
         except OSError:
@@ -88,7 +94,10 @@ class RegistryHttp:
     def send(
         self, path: str, method: str = "GET", body: bytes | None = None
     ) -> http.client.HTTPResponse:
-        """The same for any method, without a second try."""
+        """Send a request to the current node without retrying.
+
+        The token is included only over TLS or loopback.
+        """
         host, port, tls = self._node
         headers = {"Connection": "close"}
         if self._token and (tls is not None or is_loopback(host)):
@@ -101,7 +110,7 @@ class RegistryHttp:
 
 
 class PageServer(ThreadingHTTPServer):
-    """Listens on loopback."""
+    """The loopback proxy that serves the console to the browser."""
 
     request_queue_size = 64
 
@@ -114,20 +123,20 @@ class PageServer(ThreadingHTTPServer):
         self.key = secrets.token_urlsafe()
         self.key_by_code = {code: self.key}
         self.actions: dict[str, Callable[[], object]] = {}
-        """What a POST to these paths does here: the demo lets the page kill its nodes."""
+        """Local POST handlers by path. The demo uses them to let the console kill nodes."""
 
 
 class _PageRequest(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         page, shown = cast("PageServer", self.server), self.headers.get(KEY_HEADER, "")
         if self.headers.get("Host") != page.host:
-            self._respond(403, detail=f"this is {page.host}")
+            self._respond(403, detail=f"The Host header must be {page.host}.")
         elif self.path == "/key" and (key := page.key_by_code.pop(shown, "")):
             self._respond(200, key=key)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
-            self._pass_on(page)  # the page itself is the same for every registry
+            self._pass_on(page)  # Static files contain no registry data and need no key.
         elif not secrets.compare_digest(shown.encode(), page.key.encode()):
-            self._respond(401, detail="this link has been used: run 'waypost ui' again")
+            self._respond(401, detail="This link has already been used. Run 'waypost ui' again.")
         elif self.command == "POST" and self.path in page.actions:
             page.actions[self.path]()
             self._respond(200)
@@ -144,7 +153,7 @@ class _PageRequest(BaseHTTPRequestHandler):
                 body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
                 response = page.registry.send(self.path, self.command, body)
         except (OSError, WaypostError) as error:
-            self._respond(502, detail=f"the registry does not answer: {error}")
+            self._respond(502, detail=f"The registry is not responding. {sentence(str(error))}")
             return
         with response, contextlib.suppress(OSError, http.client.HTTPException):
             self.send_response(response.status)
@@ -166,4 +175,4 @@ class _PageRequest(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(body).encode())
 
     def log_message(self, format: str, *args: object) -> None:
-        """Log nothing: the page asks every second."""
+        """Suppress request logging, because the console polls every second."""

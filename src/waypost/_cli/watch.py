@@ -1,7 +1,7 @@
-"""``waypost watch [NAME]``: what is registered, and then every change, once and in order.
+"""The ``waypost watch`` command, which prints a snapshot and then each change once, in order.
 
-Reconnects, restarts of the registry and forgotten history show only on stderr: the events continue
-where they stopped.
+The event stream continues across reconnects, registry restarts and history compaction. Those events
+are reported only on stderr.
 """
 
 import asyncio
@@ -26,13 +26,14 @@ from waypost._protocol.json_views import instance_view
 from waypost.model import Change, Record
 
 DEBOUNCE_S: Final = 0.2
+"""The delay before running ``--exec``, so that changes in quick succession cause a single run."""
 _MARKS: Final = {
     "up": ("+ up     ", "green"),
     "changed": ("~ changed", "yellow"),
     "down": ("- down   ", "red"),
 }
 State = Mapping[tuple[str, str], Record]
-"""The records of a watch, by service and instance id."""
+"""The current records of a watch, keyed by service name and instance id."""
 
 
 @click.command()
@@ -41,19 +42,20 @@ State = Mapping[tuple[str, str], Record]
     "--exec",
     "command",
     metavar="CMD",
-    help="Run this in a shell with what is there now, and again after each change or burst of "
-    "changes: the state is on its standard input, as JSON; the service in $WAYPOST_SERVICE.",
+    help="Run this shell command at startup and after each batch of changes. It receives the "
+    "current instances as JSON on stdin, and the service name in $WAYPOST_SERVICE.",
 )
 @server_option
 @json_option
 def watch(name: str | None, command: str | None, server: str) -> int | None:
-    """Follow a service, or with no NAME all of them.
+    """Watch a service, or all services, for changes.
 
-    First comes a snapshot of what is there, then every change: up, changed or down.  In a pipe,
-    each is a line of JSON.  With --exec only the command's output is shown, unless --json is given.
+    The command prints the current instances of the service NAME, followed by an event (up, changed
+    or down) for each change. When the output is piped, each event is a line of JSON. With --exec,
+    events are printed only if you also pass --json.
 
     \b
-    Exit codes: 130 interrupted, 3 no answer and nothing cached.
+    Exit codes: 130 interrupted, 3 registry unavailable and no cached result.
     """
     log_warnings()
     work = _watch(server, name or "", command)
@@ -84,12 +86,13 @@ async def _watch(server: str, service: str, command: str | None) -> int:
 
 
 async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence[Output]") -> int:
-    """Show changes until the watch ends."""
+    """Send the initial state and all later changes to the outputs until the watch ends."""
     async with registry.watch(service or None) as watch:
         await watch.ready()
         log_events()
         taking = asyncio.ensure_future(watch.take())
-        await asyncio.sleep(0)  # what is registered comes at once; if nothing is, this goes on
+        # The initial instances are available immediately. If there are none, take() stays pending.
+        await asyncio.sleep(0)
         state: dict[tuple[str, str], Record] = {}
         if taking.done():
             state = {_key(change.record): change.record for change in taking.result()}
@@ -108,9 +111,9 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
 
 
 def _when_unread() -> "asyncio.Future[int]":
-    """Done, with the exit code, when the reader of a pipe has gone.
+    """Return a future that resolves to an exit code when the reader closes the stdout pipe.
 
-    Without this, ``waypost watch | head -1`` would stay until the next change.
+    Without it, ``waypost watch | head -1`` would keep running until the next change.
     """
     loop = asyncio.get_running_loop()
     unread: asyncio.Future[int] = loop.create_future()
@@ -129,19 +132,19 @@ def _when_unread() -> "asyncio.Future[int]":
 
 
 class Output(Protocol):
-    """Where a watch goes: to a program, to a person, or to a command that is run."""
+    """A destination for watch events, such as JSON lines, a table or a shell command."""
 
     def begin(self, watch: "waypost.Watch", state: State) -> None:
-        """Show what is registered."""
+        """Handle the initial state."""
         ...
 
     def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:
-        """Show some changes; ``state`` is what is registered after them."""
+        """Handle a batch of changes. ``state`` already includes them."""
         ...
 
 
 class JsonLines:
-    """A line of JSON for the snapshot, and one for each change."""
+    """An output that prints one JSON line for the snapshot and one for each change."""
 
     def __init__(self, service: str) -> None:
         self._service = service
@@ -163,14 +166,14 @@ class JsonLines:
 
 
 class ChangeTable:
-    """A table of the snapshot, and a line for each change."""
+    """An output that prints the snapshot as a table and each change as a line of text."""
 
     def begin(self, watch: "waypost.Watch", state: State) -> None:
         if state:
             note = output.freshness_text(watch.revision, round(watch.age * 1000), str(watch.source))
             output.print_instances(state.values(), note)
         else:
-            click.secho("Nothing is registered yet; waiting for changes.", dim=True)
+            click.secho("No instances are registered yet. Waiting for changes.", dim=True)
 
     def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
         for change in changes:
@@ -186,7 +189,10 @@ class ChangeTable:
 
 
 class Hook:
-    """A command that is run with the state; changes that come while it runs are one run."""
+    """An output that runs a shell command with the current state on its standard input.
+
+    Changes that arrive while the command is running trigger a single further run.
+    """
 
     def __init__(self, command: str, service: str) -> None:
         self._command = command
@@ -202,7 +208,7 @@ class Hook:
         self.begin(watch, state)
 
     async def run(self) -> int:
-        """Run the command whenever there is news, until this is cancelled."""
+        """Run the command after each state change, until canceled."""
         env = {**os.environ, "WAYPOST_SERVICE": self._service}
         while True:
             await self._has_news.wait()
@@ -218,7 +224,10 @@ class Hook:
                     with contextlib.suppress(ProcessLookupError):
                         process.terminate()
             if process.returncode:
-                warn(f"{self._command!r} ended with {process.returncode}; it runs again on changes")
+                warn(
+                    f"{self._command!r} exited with code {process.returncode}. It will run "
+                    "again on the next change."
+                )
 
 
 def _as_json(service: str, watch: "waypost.Watch", state: State) -> dict[str, object]:

@@ -1,10 +1,10 @@
-"""``waypost xds-bootstrap``: what a gRPC client has to be told before it can ask over xDS.
+"""The ``waypost xds-bootstrap`` command, which prints the xDS bootstrap file for a gRPC client.
 
-Several nodes are one server of several addresses where they can be: every gRPC takes those as one
-``ipv4:`` or ``ipv6:`` target and goes on at the next when one is lost, while a list of servers is
-read beyond its first only by some.
+Where possible, multiple nodes are combined into one ``ipv4:`` or ``ipv6:`` target. Every gRPC
+implementation fails over between the addresses of a target, but only some use more than the first
+entry of the server list.
 
-Source: gRFC A27 (bootstrap), A71 (fallback); gRPC Name Resolution, "ipv4" and "ipv6".
+Sources: gRFC A27 (bootstrap), gRFC A71 (fallback), and "ipv4" and "ipv6" in gRPC Name Resolution.
 """
 
 import asyncio
@@ -36,24 +36,27 @@ XDS_TLS_PORT: Final = 8503
     default=f"127.0.0.1:{XDS_PORT}",
     show_default=True,
     metavar="HOST:PORT",
-    help="Where a node speaks xDS (serve --xds-port), or several of them with commas between.",
+    help="The xDS address of a node (see 'serve --xds-port'). Separate multiple nodes with commas.",
 )
-@click.option("--zone", default="", help="Where the client runs.")
-@click.option("--id", "client_id", default="", help="Its name in logs.  [default: the host's name]")
+@click.option("--zone", default="", help="The zone that the client runs in.")
+@click.option(
+    "--id", "client_id", default="", help="The client's name in logs. [default: the host name]"
+)
 @click.option(
     "--tls",
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="For a secured registry: write a certificate here that stands for the token in $WAYPOST. "
-    f"Without --server, its nodes are asked on port {XDS_TLS_PORT}.",
+    help="For a secured registry, write a client certificate for the token in $WAYPOST to "
+    "this directory. Without --server, the client connects to the nodes in $WAYPOST on "
+    f"port {XDS_TLS_PORT}.",
 )
 def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) -> int:
-    """Print the bootstrap file of a gRPC client.
+    """Print the xDS bootstrap file for a gRPC client.
 
     \b
-    waypost xds-bootstrap > bootstrap.json
-    GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # which dials xds:///orders
+        waypost xds-bootstrap > bootstrap.json
+        GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # connects to xds:///orders
     """
     files = None
     if folder is not None:
@@ -67,7 +70,10 @@ def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) 
 
 
 async def write_certificate(connection_string: str, folder: Path) -> dict[str, str]:
-    """Draw a key, let the registry sign it, and return the files as gRPC names them (gRFC A65)."""
+    """Generate a key, get a certificate for it from the registry, and write the PEM files.
+
+    Return the file paths, keyed by their names in the bootstrap file (gRFC A65).
+    """
     key = generate_key()
     request = signing_request(key, sha256_of(parse_connection_string(connection_string).token))
     contents = {
@@ -83,9 +89,9 @@ async def write_certificate(connection_string: str, folder: Path) -> dict[str, s
 def bootstrap_of(
     servers: str, zone: str = "", client_id: str = "", tls: dict[str, str] | None = None
 ) -> dict[str, Any]:
-    """The bootstrap of a client of these servers, given as ``HOST:PORT[,HOST:PORT]``."""
+    """Build the bootstrap configuration for ``servers``, given as ``HOST:PORT[,HOST:PORT]``."""
     addresses = [_address(one.strip()) for one in servers.split(",")]
-    # By TLS the target is compared with the certificate, so each node has one of its own.
+    # With TLS, the target is checked against the certificate, so each node needs its own entry.
     groups = [[each] for each in addresses] if tls else [addresses]
     return {
         "xds_servers": [
@@ -99,7 +105,7 @@ def bootstrap_of(
         ],
         "node": {
             "id": client_id or socket.gethostname(),
-            # grpc-js needs all three to be there, even if they say nothing.
+            # grpc-js requires all three fields, even if they are empty.
             "locality": {"region": "", "zone": zone, "sub_zone": ""},
         },
     }
@@ -110,13 +116,13 @@ def _address(text: str) -> tuple[str, int]:
         return parse_host_port(text, XDS_PORT)
     except ValueError:
         raise click.BadParameter(
-            f"{text!r} is not an address: give host and port, as in 10.0.0.1:{XDS_PORT}",
+            f"{text!r} is not a valid address. Use HOST:PORT, as in 10.0.0.1:{XDS_PORT}.",
             param_hint="--server",
         ) from None
 
 
 def _targets(addresses: list[tuple[str, int]]) -> list[str]:
-    """Name the servers as gRPC does."""
+    """Format addresses as gRPC targets, merging them if all have the same IP version."""
     versions = {_version(host) for host, _ in addresses}
     shown = [join_host_port(host, port) for host, port in addresses]
     if len(shown) == 1 or len(versions) > 1 or 0 in versions:

@@ -1,1 +1,1 @@
-"""The ``waypost bench`` command."""
+"""The ``waypost bench`` command and its load generators."""

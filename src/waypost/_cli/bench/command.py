@@ -1,8 +1,8 @@
-"""``waypost bench``: what this registry does on this machine, in numbers.
+"""The ``waypost bench`` commands, which measure throughput and latency.
 
-Runs against the registry that ``--server`` names, and registers instances of services named
-``bench-…``, which it removes again.  Numbers hold for this machine at this moment; compare two
-runs only if they were made side by side.
+The benchmarks run against the registry given by ``--server``. They register instances of services
+named ``bench-*`` and remove them afterwards. Results depend on the machine and its current load, so
+only compare runs that were made back to back.
 """
 
 import asyncio
@@ -39,7 +39,9 @@ from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
 SERVICES: Final = 100
+"""The number of services in the write benchmark, which gives about 100 instances each."""
 INSTANCES: Final = 10_000
+"""The number of instance ids that the write benchmark reuses, so the catalog stops growing."""
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,15 +57,18 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     detail: dict[str, float] = {}
 
 
-@click.group(short_help="Measure this registry.")
+@click.group(short_help="Benchmark a registry.")
 def bench() -> None:
-    """Measure this registry: write, resolve, renew, watch, pick."""
+    """Measure the throughput and latency of a registry."""
 
 
 def _measures(
     connections: int, window: int
 ) -> Callable[[Callable[..., Coroutine[Any, Any, Measured]]], Callable[..., int]]:
-    """Make a command of a coroutine that measures; these are the defaults of its options."""
+    """Return a decorator that turns a benchmark coroutine into a command.
+
+    ``connections`` and ``window`` are the defaults of the options with those names.
+    """
 
     def decorate(measure: Callable[..., Coroutine[Any, Any, Measured]]) -> Callable[..., int]:
         @with_options(
@@ -72,15 +77,22 @@ def _measures(
                 default=connections,
                 show_default=True,
                 type=click.IntRange(1, 10_000),
+                help="Number of connections.",
             ),
             click.option(
                 "--window",
                 default=window,
                 show_default=True,
                 type=click.IntRange(1, 4096),
-                help="Operations outstanding on each connection.",
+                help="Number of operations in flight per connection.",
             ),
-            click.option("--seconds", default=5.0, show_default=True, type=click.FloatRange(0.1)),
+            click.option(
+                "--seconds",
+                default=5.0,
+                show_default=True,
+                type=click.FloatRange(0.1),
+                help="How long to measure.",
+            ),
             server_option,
             json_option,
         )
@@ -92,8 +104,8 @@ def _measures(
                     measured = runner.run(measure(registry, **options))
                 except OSError as error:
                     raise Unavailable(
-                        f"no registry: {error}: start one with 'waypost serve', or name it with "
-                        "--server"
+                        f"Cannot connect to the registry ({error}). Start one with 'waypost "
+                        "serve', or pass its address with --server."
                     ) from None
             _print(measured)
             return exits.REFUSED if measured.errors else exits.OK
@@ -108,19 +120,19 @@ def _measures(
 async def write(
     registry: ConnectionString, connections: int, window: int, seconds: float
 ) -> Measured:
-    """Registrations, each a change of its own."""
+    """Benchmark registrations. Each one changes the catalog."""
     ids = max(1, INSTANCES // connections)
     makes = [registrations(n, window, SERVICES, ids) for n in range(connections)]
     return await _load("write", registry, makes, window, seconds, with_sessions=True)
 
 
 @bench.command()
-@click.option("--linearizable", is_flag=True, help="Each sees all that was acknowledged before it.")
+@click.option("--linearizable", is_flag=True, help="Use linearizable reads.")
 @_measures(64, 1)
 async def resolve(
     registry: ConnectionString, connections: int, window: int, seconds: float, linearizable: bool
 ) -> Measured:
-    """Resolves of a service of ten instances, over the native protocol."""
+    """Benchmark resolving a service with ten instances over the native protocol."""
     service = "bench-resolve"
     makes = [resolves(service, "linearizable" if linearizable else "default")] * connections
     async with _ten_instances(registry, service):
@@ -132,20 +144,21 @@ async def resolve(
 async def renew(
     registry: ConnectionString, connections: int, window: int, seconds: float
 ) -> Measured:
-    """Renewals of sessions."""
+    """Benchmark session renewals."""
     makes = [renewals()] * connections
     return await _load("renew", registry, makes, window, seconds, with_sessions=True)
 
 
 @bench.command()
-@click.option("--rate", default=20.0, show_default=True, help="Changes a second.")
+@click.option("--rate", default=20.0, show_default=True, help="Number of changes per second.")
 @_measures(1000, 1)
 async def watch(
     registry: ConnectionString, connections: int, window: int, seconds: float, rate: float
 ) -> Measured:
-    """Changes of one service, to as many watchers as there are connections.
+    """Benchmark delivering the changes of one service to many watchers.
 
-    Latency is from the writer's acknowledgement to each watcher's reception.
+    Each connection is one watcher. Latency is measured from the acknowledgment of a write until a
+    watcher receives the change.
     """
     first = msgspec.structs.replace(registry, addresses=registry.addresses[:1])
     result = await fan_out(first, connections, seconds, rate)
@@ -155,19 +168,31 @@ async def watch(
 
 
 @bench.command()
-@click.option("--instances", default=1000, show_default=True, type=click.IntRange(1, 1_000_000))
-@click.option("--policy", "policies", multiple=True, type=click.Choice(sorted(POLICIES)))
-@click.option("--seconds", default=0.5, show_default=True, help="For each policy.")
+@click.option(
+    "--instances",
+    default=1000,
+    show_default=True,
+    type=click.IntRange(1, 1_000_000),
+    help="Number of instances to pick from.",
+)
+@click.option(
+    "--policy",
+    "policies",
+    multiple=True,
+    type=click.Choice(sorted(POLICIES)),
+    help="A policy to measure. Can be repeated. [default: all]",
+)
+@click.option("--seconds", default=0.5, show_default=True, help="How long to run each policy.")
 @json_option
 def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> None:
-    """Picks in this process, for each policy; needs no registry."""
+    """Benchmark the load-balancing policies locally, without a registry."""
     records = [
         Record(_instance("bench-pick", n), "passing", 0, "", False, "", 1) for n in range(instances)
     ]
     for policy in policies or sorted(POLICIES):
         pool = Pool(policy, random=random, clock=time.perf_counter_ns)
         pool.replace(records)
-        took: list[float] = []  # seconds for a thousand picks, so milliseconds for one
+        took: list[float] = []  # Seconds per 1,000 picks, which equals milliseconds per pick.
         end = time.perf_counter() + seconds
         while time.perf_counter() < end or not took:
             began = time.perf_counter()
@@ -193,7 +218,7 @@ def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> No
 
 @asynccontextmanager
 async def _ten_instances(registry: ConnectionString, service: str) -> AsyncGenerator[None]:
-    """Ten instances of a service, for as long as the block runs."""
+    """Register ten instances of a service for the duration of the block."""
     instances = [_instance(service, n) for n in range(10)]
     connection = BenchConnection()
     await connect_all([connection], registry)
@@ -226,7 +251,7 @@ async def _load(
         registry, makes, window=window, seconds=seconds, with_sessions=with_sessions
     )
     if tally.errors:
-        warn(f"{tally.errors} operations failed; the first: {tally.first_error}")
+        warn(f"{tally.errors} operations failed. First error: {tally.first_error}")
     return _measured(name, tally, took, len(makes), window, {})
 
 

@@ -1,9 +1,11 @@
-"""Load generators: connections that keep a window of requests outstanding, and watchers that count.
+"""Load generators for ``waypost bench``.
 
-They send frames directly, without the client library, so that what is measured is the server as far
-as one Python process can drive it; but what they write has its effect once, as a client's does.
-Latency is from the write of a request's frame to the arrival of its answer, taken per frame and
-counted once for each operation in it.
+The generators send frames directly instead of using the client library, so the results reflect the
+server as far as one Python process can saturate it. Writes are still deduplicated, as they are for
+a real client.
+
+Latency is the time from sending a request frame to receiving its response. It is measured per frame
+and weighted by the number of operations in the frame.
 """
 
 import asyncio
@@ -26,17 +28,23 @@ from waypost.errors import Unavailable
 from waypost.model import Instance, Query
 
 COMMANDS_PER_FRAME_MAX: Final = 128
+"""The batch size limit, which splits a large window into several pipelined frames."""
 WARM_UP_S: Final = 0.5
+"""How long the load runs before measuring starts, so that connection setup is excluded."""
 WATCHED: Final = "bench-watch"
 _ID_MAX: Final = 0xFFFF_FFFF
 _VERSION: Final = b"v%08d"
 
 NextRequest = Callable[[], tuple[int, bytes, int]]
-"""Gives the next request of a connection: its kind, its body, and how many operations are in it."""
+"""A function that returns the next request as (frame kind, body, number of operations)."""
 
 
 class Tally(msgspec.Struct):
-    """What happened in one run; latencies are in nanoseconds, one per frame, with its weight."""
+    """The results of one run.
+
+    ``latencies`` has one value per frame, in nanoseconds. ``weights`` has the number of operations
+    in each frame.
+    """
 
     operations: int = 0
     errors: int = 0
@@ -45,18 +53,18 @@ class Tally(msgspec.Struct):
     weights: "array[int]" = msgspec.field(default_factory=lambda: array("q"))
 
     def add(self, operations: int, latency_ns: int) -> None:
-        """Count operations that were answered together."""
+        """Record the operations that were completed by one response frame."""
         self.operations += operations
         self.latencies.append(latency_ns)
         self.weights.append(operations)
 
     def failed(self, message: str) -> None:
-        """Count an operation that was refused."""
+        """Record a failed operation."""
         self.errors += 1
         self.first_error = self.first_error or message
 
     def percentile_ms(self, share: float) -> float:
-        """Latency below which that share of the operations was, in milliseconds."""
+        """Return a latency percentile in milliseconds. ``share`` is between 0 and 1."""
         wanted = share * self.operations
         for latency, weight in sorted(zip(self.latencies, self.weights, strict=True)):
             wanted -= weight
@@ -66,10 +74,13 @@ class Tally(msgspec.Struct):
 
 
 class BenchConnection(asyncio.Protocol):
-    """One connection to a node, on which one request is made at a time."""
+    """A connection to a node that sends one request at a time."""
 
     def __init__(self, opening: bytes = b"", opened_by: int = wire.WELCOME) -> None:
-        """``opening`` is sent after the greeting; a frame of kind ``opened_by`` answers it."""
+        """Create a connection that sends ``opening`` right after the hello frame.
+
+        The connection is ready when a frame of kind ``opened_by`` arrives.
+        """
         self._opening = opening
         self._opened_by = opened_by
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
@@ -98,7 +109,7 @@ class BenchConnection(asyncio.Protocol):
                 self.ready.set_result(None)
 
     def received(self, kind: int, body: bytes, now: int) -> None:
-        """Take an answer."""
+        """Handle a frame that arrived at time ``now``, in nanoseconds."""
         if self._response is None or self._response.done():
             return
         errors = [wire.decode_fault(body).message] if kind == wire.FAULT else refusals(kind, body)
@@ -110,21 +121,23 @@ class BenchConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         for future in (self.ready, self._response):
             if future is not None and not future.done():
-                future.set_exception(Unavailable(f"the connection broke under load: {exc}"))
+                future.set_exception(
+                    Unavailable(f"The connection was lost during the benchmark ({exc}).")
+                )
 
     async def request(self, kind: int, body: bytes) -> int:
-        """Make one request; returns when it was answered, in nanoseconds."""
+        """Send a request and return the arrival time of its response, in nanoseconds."""
         self._response = asyncio.get_running_loop().create_future()
         self._transport.write(self.encode(kind, body))
         return await self._response
 
     def encode(self, kind: int, body: bytes) -> bytes:
-        """Make a request's frame; each has another id, as no write repeats an earlier one."""
+        """Encode a request frame with a new id, so the server does not treat it as a retry."""
         self._last_id = self._last_id % _ID_MAX + 1
         return encode_frame(kind, self._last_id, body)
 
     def ping(self) -> None:
-        """Stay alive: a silent connection is closed."""
+        """Send a ping, because the server closes idle connections."""
         self._transport.write(encode_frame(wire.PING, 0))
 
     def close(self) -> None:
@@ -132,7 +145,7 @@ class BenchConnection(asyncio.Protocol):
 
 
 class Load(BenchConnection):
-    """One connection under load."""
+    """A connection that keeps a fixed number of operations in flight."""
 
     def __init__(self, make: NextRequest, window: int, tally: Tally, session: str = "") -> None:
         if session:
@@ -148,25 +161,27 @@ class Load(BenchConnection):
         self._is_running = False
         self._idle: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.tally = tally
-        """Where its operations are counted."""
+        """The tally that currently records this connection's operations."""
 
     def data_received(self, data: bytes) -> None:
-        """Take answers, and replace each by the next request."""
+        """Process the responses and send new requests to refill the window."""
         super().data_received(data)
         self._fill()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         if not self._idle.done():
-            self._idle.set_exception(Unavailable(f"the connection broke under load: {exc}"))
+            self._idle.set_exception(
+                Unavailable(f"The connection was lost during the benchmark ({exc}).")
+            )
 
     def run(self) -> None:
-        """Fill the window and keep it full."""
+        """Start sending requests."""
         self._is_running = True
         self._fill()
 
     async def stop(self) -> None:
-        """Wait for all answers, then end the session, and with it all that it registered."""
+        """Wait for pending responses, then close the session, which deregisters its instances."""
         self._is_running = False
         if self._sent:
             await self._idle
@@ -202,7 +217,7 @@ class Load(BenchConnection):
 
 
 def refusals(kind: int, body: bytes) -> list[str]:
-    """Why commands were refused, if this answers a write."""
+    """Return the error messages in a write response, or an empty list for any other frame."""
     if kind != wire.OUTCOMES:
         return []
     return [
@@ -211,7 +226,10 @@ def refusals(kind: int, body: bytes) -> list[str]:
 
 
 def registrations(worker: int, window: int, services: int, ids: int) -> NextRequest:
-    """Registrations of ``ids`` instances in turn; each is a real change (its version moves on)."""
+    """Return a request source that registers ``ids`` instances in rotation.
+
+    The version increases on every pass, so each registration changes the catalog.
+    """
     per_frame = min(max(1, window // 4), COMMANDS_PER_FRAME_MAX)
     head = wire.encode([None] * per_frame)[:-per_frame]
     session = session_of(worker)
@@ -219,7 +237,7 @@ def registrations(worker: int, window: int, services: int, ids: int) -> NextRequ
     turn = itertools.count()
 
     def around_version(service: int, number: int) -> tuple[bytes, bytes]:
-        """Encode the command once: the next one differs in nothing but its version."""
+        """Encode a command and return the bytes before and after its version, for reuse."""
         name = f"bench-{service}"
         instance = Instance(
             name,
@@ -248,23 +266,23 @@ def registrations(worker: int, window: int, services: int, ids: int) -> NextRequ
 
 
 def resolves(service: str, consistency: wire.Consistency) -> NextRequest:
-    """The same resolve, again and again."""
+    """Return a request source that always resolves the same service."""
     body = wire.encode(wire.Resolve(service, Query(), consistency))
     return lambda: (wire.RESOLVE, body, 1)
 
 
 def renewals() -> NextRequest:
-    """Renewals of the connection's session."""
+    """Return a request source that renews the connection's session."""
     return lambda: (wire.PING, b"", 1)
 
 
 def session_of(worker: int) -> str:
-    """The session that a worker registers with."""
+    """Return the session id of a worker."""
     return f"bench-{worker}"
 
 
 async def connect_all(connections: Sequence[BenchConnection], registry: ConnectionString) -> None:
-    """Connect to each of the addresses in turn, and wait for all welcomes."""
+    """Spread the connections over the registry's addresses and wait until all are ready."""
     for connection, address in zip(connections, itertools.cycle(registry.addresses), strict=False):
         await connect_to_node(connection, address, registry.fingerprint)
         connection.handshake(registry.token)
@@ -279,9 +297,9 @@ async def under_load(
     seconds: float,
     with_sessions: bool,
 ) -> tuple[Tally, float]:
-    """Run one connection for each of ``makes``.
+    """Run one connection for each request source in ``makes``.
 
-    Returns what happened, and for how many seconds it ran.
+    Return the tally and the measured duration in seconds.
     """
     outside, tally = Tally(), Tally()
     loads = [
@@ -306,7 +324,7 @@ async def under_load(
 
 
 class FanOut(msgspec.Struct):
-    """What many watchers received of the changes that one writer made."""
+    """The results of delivering one writer's changes to many watchers."""
 
     changes: int = 0
     missed: int = 0
@@ -314,10 +332,13 @@ class FanOut(msgspec.Struct):
     out_of_order: int = 0
     seconds: float = 0.0
     received: Tally = msgspec.field(default_factory=Tally)
-    """Latency is from the writer's acknowledgement; 0 for a watcher that was told before."""
+    """Delivery latencies, measured from the acknowledgment of each write.
+
+    A change that arrived before its acknowledgment counts as 0.
+    """
 
     def count(self, seen: Sequence[tuple[int, int]], acknowledged: dict[int, int]) -> None:
-        """Add what one watcher saw: versions, and when each came."""
+        """Record the (version, arrival time) pairs that one watcher received."""
         last = 0
         met: set[int] = set()
         for version, at in seen:
@@ -332,7 +353,7 @@ class FanOut(msgspec.Struct):
 
 
 class _Watcher(BenchConnection):
-    """Watches the service, and notes when each version came."""
+    """A connection that watches the benchmark service and records when each version arrives."""
 
     def __init__(self) -> None:
         watch = encode_frame(wire.WATCH, 1, wire.encode(wire.Watch(WATCHED)))
@@ -347,9 +368,10 @@ class _Watcher(BenchConnection):
 
 
 async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rate: float) -> FanOut:
-    """Change one instance ``rate`` times a second, and compare what every watcher saw.
+    """Update one instance ``rate`` times per second and check the changes each watcher receives.
 
-    Each change moves the instance's version on by one, so a gap can be told from a repeat.
+    Each update increments the instance's version, which makes missed and repeated changes
+    detectable.
     """
     watching = [_Watcher() for _ in range(watchers)]
     writer = BenchConnection()

@@ -1,10 +1,11 @@
-"""``waypost demo``: what Waypost promises, happening.
+"""The ``waypost demo`` commands, which demonstrate Waypost's guarantees on a live system.
 
-Nothing is simulated: real registries, real providers in processes of their own, real calls, real
-SIGKILLs; every claim is checked and every number measured while it runs.  Reading order:
-``scenario``, ``cluster_scenario`` and ``apis_scenario`` (what happens, and what is claimed of it),
-``processes``, ``provider``, ``traffic`` (the consumer), ``ledger`` (the writer), ``api_clients``,
-and ``screen`` (what is shown).
+Nothing is simulated. Registries and providers run as separate processes and are killed with
+SIGKILL. Every check is evaluated and every number is measured during the run.
+
+The scenarios are in ``scenario``, ``cluster_scenario`` and ``apis_scenario``. They use
+``processes`` to manage child processes, ``provider`` as the demo service, ``traffic`` and
+``ledger`` to generate load, ``api_clients`` for third-party clients, and ``screen`` for output.
 """
 
 import sys
@@ -21,15 +22,16 @@ if TYPE_CHECKING:
     from waypost._cli.demo.screen import DemoScreen
 
 
-@click.group(invoke_without_command=True, short_help="See it survive kills, under traffic.")
+@click.group(invoke_without_command=True, short_help="Run a failover demo with live traffic.")
 @click.pass_context
 def demo(context: click.Context) -> int:
-    """See it work: providers and the registry are killed, and the calls go on.
+    """Kill a provider and the registry while a consumer keeps making calls.
 
-    Takes about twenty seconds, free ports and a temporary directory, and leaves nothing behind.
+    The demo takes about 20 seconds. It uses free ports and a temporary directory, and cleans up
+    when it exits.
 
     \b
-    Exit codes: 0 every claim was checked and held, 5 one did not.
+    Exit codes: 0 all checks passed, 5 a check failed.
     """
     if context.invoked_subcommand is not None:
         return exits.OK
@@ -40,12 +42,14 @@ def demo(context: click.Context) -> int:
 
 @demo.command("cluster")
 def cluster() -> int:
-    """Three nodes: the leader is killed, Raft becomes Paxos and Raft again, a disk is lost.
+    """Demonstrate failover in a three-node cluster.
 
-    Takes less than a minute, free ports and a temporary directory, and leaves nothing behind.
+    The demo kills the leader, switches from Raft to Paxos and back, and replaces a node that lost
+    its disk, all under load. It takes less than a minute, uses free ports and a temporary
+    directory, and cleans up when it exits.
 
     \b
-    Exit codes: 0 every claim was checked and held, 5 one did not.
+    Exit codes: 0 all checks passed, 5 a check failed.
     """
     from waypost._cli.demo.cluster_scenario import run_cluster_scenario
 
@@ -54,7 +58,11 @@ def cluster() -> int:
 
 @demo.command("console")
 def console() -> int:
-    """Three nodes and a small shop, until Ctrl-C: kill the leader from the console, and look on."""
+    """Explore the web console with a sample cluster.
+
+    The demo runs three nodes and the services of a small online shop until you press Ctrl-C. You
+    can kill the leader from the console and watch the cluster recover.
+    """
     from waypost._cli.demo.playground import run_playground
 
     return _play(run_playground)
@@ -62,21 +70,22 @@ def console() -> int:
 
 @demo.command("apis")
 def apis() -> int:
-    """One service through every door: native, HTTP, DNS, Consul, Eureka, Nacos, Prometheus, gRPC.
+    """Show one service through every supported API.
 
-    Real clients register it and look on while an instance gets ill, is drained and is killed.
-    Takes less than a minute, free ports and a temporary directory, and leaves nothing behind.
+    Real clients use the native, HTTP, DNS, Consul, Eureka, Nacos, Prometheus and xDS APIs to follow
+    a service while its instances fail health checks, are drained and are killed. The demo takes
+    less than a minute, uses free ports and a temporary directory, and cleans up when it exits.
 
     \b
-    Exit codes: 0 every claim was checked and held, 5 one did not,
-    64 a client is not installed.
+    Exit codes: 0 all checks passed, 5 a check failed,
+    64 a client library is not installed.
     """
     from waypost._cli.demo.apis_scenario import missing_clients, run_apis_scenario
 
     if missing := missing_clients():
         raise click.UsageError(
-            f"not all clients are installed here: pip install {missing} (or, in a clone, "
-            "make demo-apis)"
+            "This demo needs client libraries that are not installed. Run 'pip install "
+            f"{missing}', or 'make demo-apis' in a source checkout."
         )
     return _play(run_apis_scenario)
 
@@ -90,7 +99,8 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
     from waypost._cli.demo.processes import DemoFailure, DemoProcesses
     from waypost._cli.demo.screen import DemoScreen
 
-    logging.getLogger("waypost").addHandler(logging.NullHandler())  # the story tells it all
+    # Silence the client's warnings, because the demo reports the same events itself.
+    logging.getLogger("waypost").addHandler(logging.NullHandler())
     screen = DemoScreen()
 
     async def play() -> None:
@@ -105,7 +115,7 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
         try:
             asyncio.run(play())
         except (DemoFailure, WaypostError) as failure:
-            print(f"waypost: the demo stopped: {failure}", file=sys.stderr)
+            print(f"waypost: The demo stopped early. {failure}", file=sys.stderr)
             for line in processes.last_errors():
                 print(f"    {line}", file=sys.stderr)
             return exits.NOT_AS_WANTED

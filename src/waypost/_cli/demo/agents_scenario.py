@@ -1,4 +1,4 @@
-"""The last act of the demo of all doors: an MCP server is found, called, and killed."""
+"""The last step of ``waypost demo apis``, which discovers, calls and kills an MCP server."""
 
 import asyncio
 import importlib
@@ -12,13 +12,19 @@ from waypost._cli.demo.screen import DemoScreen, ms_since
 
 REPLICAS: Final = ("tools-1", "tools-2")
 PATIENCE_S: Final = 15.0
+"""How long to wait for the server list to change. Generous, so that slow machines pass."""
 
 
 async def run_agents_scenario(
     screen: DemoScreen, processes: DemoProcesses, native: str, http_address: str
 ) -> None:
-    """Raises ``DemoFailure`` or an error of httpx2 if it cannot go on."""
-    screen.act("8. Two replicas of an MCP server, found and called by the official SDK")
+    """Start two MCP server replicas, call them, and check that killed replicas are unlisted.
+
+    Raises:
+        DemoFailure: A replica did not start, or the server list did not change in time.
+        httpx2.HTTPError: A request to the registry failed.
+    """
+    screen.act("8. Discover two replicas of an MCP server and call them with the official SDK")
     first, second = await asyncio.gather(
         *(
             processes.start_program(name, "provider", "mcp", "native", native, "tools", name, "5")
@@ -28,19 +34,26 @@ async def run_agents_scenario(
     async with httpx2.AsyncClient(base_url=f"http://{http_address}") as http:
         urls = await _wait_for_urls(http, 2)
         screen.narrate(f"GET /v0.1/servers lists {' and '.join(urls)}")
-        found = await http.post("/search", json={"query": {"text": "who is it?"}})
-        screen.claim("ARD's search finds it, too", len(found.json()["results"]) == 1)
-        screen.claim("each URL leads to one replica", await _call_each(urls) == set(REPLICAS))
+        found = await http.post("/search", json={"query": {"text": "replica name"}})
+        screen.claim(
+            "An Agentic Resource Discovery (ARD) search also finds the server",
+            len(found.json()["results"]) == 1,
+        )
+        screen.claim(
+            "Each URL reaches a different replica", await _call_each(urls) == set(REPLICAS)
+        )
         processes.kill(first)
         screen.narrate(f"kill -9 {first.process.pid}")
         urls = await _wait_for_urls(http, 1)
-        screen.claim("only the live replica is listed", await _call_each(urls) == {second.name})
+        screen.claim(
+            "Only the surviving replica is listed", await _call_each(urls) == {second.name}
+        )
         screen.narrate(f"kill -9 {second.process.pid}")
         began = time.monotonic()
         processes.kill(second)
         await _wait_for_urls(http, 0)
         screen.narrate(f"GET /v0.1/servers is empty after {ms_since(began)}")
-        screen.measured("an MCP server that is killed: unlisted", ms_since(began))
+        screen.measured("Time to unlist a killed MCP server", ms_since(began))
 
 
 async def _call_each(urls: list[str]) -> set[str]:
@@ -61,5 +74,5 @@ async def _wait_for_urls(http: httpx2.AsyncClient, count: int) -> list[str]:
         if len(urls) == count:
             return urls
         if time.monotonic() > end_s:
-            raise DemoFailure(f"/v0.1/servers lists {len(urls)} URLs instead of {count}")
+            raise DemoFailure(f"GET /v0.1/servers lists {len(urls)} URLs instead of {count}.")
         await asyncio.sleep(0.002)

@@ -1,11 +1,13 @@
-"""The consumers of the demo of all doors: what everybody uses, as everybody uses it.
+"""The consumers of ``waypost demo apis``, one for each API.
 
     python -m waypost._cli.demo.api_clients CLIENT ADDRESS SERVICE
 
-Each is a program of its own.  It says whom of the service its client would call, as ``host:port``
-or by name, a line of JSON each time that this changes, and ends when its standard input does.
-Nothing but the Python client's part knows of Waypost: the others are unmodified clients from PyPI,
-with the intervals set short that they let their users set.
+Each consumer runs as a separate process and exits when its standard input closes. It prints a JSON
+line whenever the set of instances that it would call changes. Instances are identified by
+``host:port`` or by name.
+
+Only the native consumer uses Waypost's client. The others use unmodified libraries from PyPI,
+configured with short refresh intervals.
 """
 
 import asyncio
@@ -26,22 +28,27 @@ import waypost
 from waypost._protocol.host_port import join_host_port, split_host_port
 
 LOOK_EVERY_S: Final = 0.005
-"""How often to look at what a client has in memory."""
+"""How often to read a client's in-memory view. Short, because it adds to the measured delay."""
 POLL_INTERVAL_S: Final = 0.1
-"""How often clients ask that know no better way."""
+"""The polling interval for APIs without change notifications. The demo's table quotes it."""
 EUREKA_S: Final = 1
-"""The least that py-eureka-client takes: whole seconds."""
+"""The Eureka refresh interval. This is the minimum, as py-eureka-client needs whole seconds."""
 CALL_EVERY_S: Final = 0.005
+"""The pause between gRPC calls. Short, because the calls are the only way to observe a change."""
 CALLS: Final = 12
-"""Who answers none of so many calls in a row is not called any more: a round robin of three."""
+"""The number of recent gRPC calls that determine which instances are in use.
+
+This covers four round-robin passes over three instances.
+"""
 PATIENCE_S: Final = 5.0
+"""The request timeout. Generous, so that a busy machine does not cause spurious failures."""
 WHO: Final = "/demo.Who/Name"
 
 Sees = Iterator[set[str]]
 
 
 def native(address: str, service: str) -> Sees:
-    """Waypost's own client."""
+    """Watch the service with Waypost's own client."""
     with waypost.connect(address, cache_dir=None) as registry:
         view = registry.service(service)
         while True:
@@ -50,19 +57,19 @@ def native(address: str, service: str) -> Sees:
 
 
 def http(address: str, service: str) -> Sees:
-    """Any program that can GET."""
+    """Poll the HTTP API."""
     for response in _got(f"http://{address}/api/v1/services/{service}"):
         yield {join_host_port(each["host"], each["port"]) for each in response.get("instances", ())}
 
 
 def http_sd(address: str, service: str) -> Sees:
-    """What Prometheus asks, as often as anybody likes."""
+    """Poll the Prometheus HTTP service discovery endpoint."""
     for response in _got(f"http://{address}/prometheus/sd?service={service}&health=resolvable"):
         yield {target for group in response for target in group["targets"]}
 
 
 def dns(address: str, service: str) -> Sees:
-    """dnspython."""
+    """Poll the service's SRV and A records with dnspython."""
     resolving: Any = importlib.import_module("dns.resolver")
     nothing: Any = importlib.import_module("dns.exception").DNSException
     resolver = resolving.Resolver(configure=False)
@@ -79,7 +86,7 @@ def dns(address: str, service: str) -> Sees:
 
 
 def consul(address: str, service: str) -> Sees:
-    """py-consul, by blocking queries."""
+    """Watch the service with py-consul, using blocking queries."""
     library: Any = importlib.import_module("consul")
     client = library.Consul(*split_host_port(address))
     index = None
@@ -91,7 +98,7 @@ def consul(address: str, service: str) -> Sees:
 
 
 def eureka(address: str, service: str) -> Sees:
-    """py-eureka-client, which asks with each heartbeat."""
+    """Follow the service with py-eureka-client, which refreshes on every heartbeat."""
     library: Any = importlib.import_module("py_eureka_client.eureka_client")
     client = library.EurekaClient(
         eureka_server=f"http://{address}/eureka",
@@ -106,7 +113,7 @@ def eureka(address: str, service: str) -> Sees:
 
 
 def nacos(address: str, service: str) -> Sees:
-    """nacos-sdk-python, with a subscription by gRPC."""
+    """Subscribe to the service over gRPC with nacos-sdk-python."""
     library: Any = importlib.import_module("v2.nacos")
     home = tempfile.mkdtemp()
     config = library.ClientConfigBuilder().server_address(address).log_dir(home).cache_dir(home)
@@ -115,7 +122,7 @@ def nacos(address: str, service: str) -> Sees:
     with asyncio.Runner() as runner:
         naming = runner.run(library.NacosNamingService.create_naming_service(config.build()))
         runner.run(naming.subscribe(request))
-        yield set()  # it does not report an empty list
+        yield set()  # The SDK does not invoke the callback for an empty list.
         while True:
             yield {
                 join_host_port(each.ip, each.port)
@@ -125,7 +132,7 @@ def nacos(address: str, service: str) -> Sees:
 
 
 def xds(address: str, service: str) -> Sees:
-    """Proxyless gRPC: who answers when ``xds:///NAME`` is called, again and again."""
+    """Call ``xds:///SERVICE`` repeatedly with proxyless gRPC and yield the recent responders."""
     from waypost._cli.xds_bootstrap import bootstrap_of
 
     os.environ["GRPC_XDS_BOOTSTRAP_CONFIG"] = json.dumps(bootstrap_of(address))
@@ -149,8 +156,8 @@ CLIENTS: Final[dict[str, Callable[[str, str], Sees]]] = {
 
 
 def main(name: str, address: str, service: str) -> None:
-    """Tell what one of them sees, until standard input ends."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for who started it
+    """Run the named client and report changes to its view until standard input closes."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     threading.Thread(target=_end_with_stdin, daemon=True).start()
     report = own_stdout()
     before: set[str] | None = None
@@ -161,7 +168,10 @@ def main(name: str, address: str, service: str) -> None:
 
 
 def own_stdout() -> Callable[[dict[str, Any]], None]:
-    """A way to say something to who started this: libraries that log there do not get between."""
+    """Reserve stdout for JSON reports to the parent, and return a function that sends a report.
+
+    All other output is redirected to stderr, so library logging cannot corrupt the reports.
+    """
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
 

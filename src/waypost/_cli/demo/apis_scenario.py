@@ -1,8 +1,8 @@
-"""What happens in the demo of all doors, and what is claimed of it.
+"""The scenario of ``waypost demo apis``.
 
-One registry; three providers of one service, each registered through another door; and at every
-door a client of the kind that is used there.  Each act changes something, and is over when every
-client would call whom it should, or has been waited for in vain.
+Three providers register the same service through different APIs, and a typical client of each API
+follows that service. Each step makes one change and ends when all clients have seen the change or
+the timeout expires.
 """
 
 import asyncio
@@ -27,22 +27,26 @@ from waypost._protocol.host_port import split_host_port
 
 SERVICE: Final = "orders"
 SEEN_S_MAX: Final = 15.0
+"""How long a client may take to see a change. Far above the slowest polling interval (1 s)."""
 LOOK_S: Final = 0.002
+"""How often to check whether all clients have seen a change. Short, to keep the demo moving."""
 CALL_S_MAX: Final = 5.0
+"""The timeout of the demo's own requests. Generous, so that slow machines pass."""
 TTL_S: Final = 5
-"""How long a provider may be silent: its lease, or the TTL of its check."""
+"""The lease or check TTL of each provider. It allows for several missed one-second heartbeats."""
 LINE_MAX: Final = 100
+"""The length at which dig and curl output is truncated, to keep long JSON off the screen."""
 NEXT: Final = """
-Next:
-  waypost serve                            every door but xDS, on its usual port
+Next steps:
+  waypost serve                            Serve all APIs except xDS on their default ports
   waypost register orders --port 8000 -- python3 -m http.server 8000
-  dig @127.0.0.1 -p 8600 SRV orders.service.waypost
-  curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'      as Consul
-  curl http://127.0.0.1:8500/v0.1/servers                            as an MCP registry
-  curl http://127.0.0.1:8500/eureka/apps/ORDERS                      as Eureka
-  curl '127.0.0.1:8500/nacos/v1/ns/instance/list?serviceName=orders' as Nacos
-  curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'          as Prometheus
-  waypost serve --xds-port 8502            gRPC and Envoy too; waypost xds-bootstrap"""
+  dig @127.0.0.1 -p 8600 SRV orders.service.waypost                     DNS
+  curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'         Consul
+  curl http://127.0.0.1:8500/v0.1/servers                               MCP registry
+  curl http://127.0.0.1:8500/eureka/apps/ORDERS                         Eureka
+  curl '127.0.0.1:8500/nacos/v1/ns/instance/list?serviceName=orders'    Nacos
+  curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'             Prometheus
+  waypost serve --xds-port 8502            Also serve xDS (see 'waypost xds-bootstrap')"""
 PACKAGES: Final = {
     "py-consul": "py-consul",
     "py-eureka-client": "py-eureka-client",
@@ -53,42 +57,42 @@ PACKAGES: Final = {
     "grpcio": "grpcio",
     "xds-protos": "xds-protos",
 }
-"""What the clients need, and how it is asked for."""
+"""The distributions that the clients need, mapped to their ``pip install`` arguments."""
 
 
 Names = frozenset[str]
-"""Some of the providers."""
+"""A set of provider names."""
 
 
 class DemoApi(msgspec.Struct, frozen=True, gc=False):
-    """One door, and its client here."""
+    """An API and the client that the demo uses for it."""
 
     name: str
     program: str
-    """What of ``api_clients`` stands at it."""
+    """The name of the client function in ``api_clients``."""
     opens_at: str
-    """Which of the registry's addresses is its."""
+    """The key of this API's address in the registry's ready event."""
     path: str
     client: str
-    learns: str
-    """How the client learns of a change."""
+    updates: str
+    """How the client receives updates, either by push or by polling."""
 
 
 APIS: Final = (
-    DemoApi("native", "native", "native", "", "waypost", "told"),
-    DemoApi("HTTP", "http", "http", "/api/v1", "httpx2", "asks: 0.1 s"),
-    DemoApi("DNS", "dns", "dns", "", "dnspython", "asks: 0.1 s"),
-    DemoApi("Consul", "consul", "http", "/v1", "py-consul", "told"),
-    DemoApi("Eureka", "eureka", "http", "/eureka", "py-eureka-client", "asks: 1 s"),
-    DemoApi("Nacos", "nacos", "http", "/nacos", "nacos-sdk-python", "told"),
-    DemoApi("Prometheus", "http_sd", "http", "/prometheus", "httpx2: http_sd", "asks: 0.1 s"),
-    DemoApi("xDS", "xds", "xds", "", "grpcio", "told"),
+    DemoApi("native", "native", "native", "", "waypost", "push"),
+    DemoApi("HTTP", "http", "http", "/api/v1", "httpx2", "poll (0.1 s)"),
+    DemoApi("DNS", "dns", "dns", "", "dnspython", "poll (0.1 s)"),
+    DemoApi("Consul", "consul", "http", "/v1", "py-consul", "push"),
+    DemoApi("Eureka", "eureka", "http", "/eureka", "py-eureka-client", "poll (1 s)"),
+    DemoApi("Nacos", "nacos", "http", "/nacos", "nacos-sdk-python", "push"),
+    DemoApi("Prometheus", "http_sd", "http", "/prometheus", "httpx2 (http_sd)", "poll (0.1 s)"),
+    DemoApi("xDS", "xds", "xds", "", "grpcio", "push"),
 )
 BY_NATIVE, BY_CONSUL, BY_EUREKA = PROVIDERS = ("by-native", "by-consul", "by-eureka")
 
 
 def missing_clients(packages: Mapping[str, str] = PACKAGES) -> str:
-    """What to give ``pip install`` first; empty if all is there."""
+    """Return the ``pip install`` arguments for the missing packages, or an empty string."""
     missing: dict[str, None] = {}
     for package, wanted in packages.items():
         try:
@@ -99,7 +103,7 @@ def missing_clients(packages: Mapping[str, str] = PACKAGES) -> str:
 
 
 async def run_apis_scenario(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:  # noqa: ARG001
-    """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
+    """Run the scenario. Raise ``DemoFailure`` if it cannot continue."""
     began = time.monotonic()
     scenario = _ApisScenario(screen, processes)
     await scenario.open_apis()
@@ -108,26 +112,29 @@ async def run_apis_scenario(screen: DemoScreen, processes: DemoProcesses, direct
     try:
         await scenario.change()
     except httpx2.HTTPError as error:
-        raise DemoFailure(f"a request failed: {error}") from None
+        raise DemoFailure(f"A request failed ({error}).") from None
     screen.end(time.monotonic() - began, NEXT)
 
 
 class ClientObservations:
-    """What the client of one door sees, and since when."""
+    """A timestamped record of the providers that one client has reported."""
 
     def __init__(self, client: DemoProcess, names: dict[str, str]) -> None:
-        """``names`` has the present name of each address by which a client knows a provider."""
+        """Start reading the client's reports. ``names`` maps provider addresses to names."""
         self._names = names
         self._all: list[tuple[float, list[str]]] = [(time.monotonic(), client.ready["sees"])]
         threading.Thread(target=self._listen, args=(client.process.stdout,), daemon=True).start()
 
     @property
     def now(self) -> Names:
-        """The providers that it would call."""
+        """The providers that the client would currently call."""
         return self._named(self._all[-1][1])
 
     def first(self, wanted: Names, since: float) -> float | None:
-        """When it began to see exactly these, if it still does."""
+        """Return when the client's view became ``wanted``, or None if its current view differs.
+
+        The result is never earlier than ``since``.
+        """
         found: float | None = None
         for at, sees in reversed(self._all):
             if self._named(sees) != wanted:
@@ -143,7 +150,7 @@ class ClientObservations:
             for line in stdout:
                 self._all.append((time.monotonic(), json.loads(line)["sees"]))
         except ValueError:
-            if not stdout.closed:  # it is when its process was ended
+            if not stdout.closed:  # Killing the process closes the pipe, which is not an error.
                 raise
 
 
@@ -157,93 +164,100 @@ class _ApisScenario:
         self._clients: dict[DemoApi, ClientObservations] = {}
 
     async def open_apis(self) -> None:
-        """A registry, and a client at each door."""
+        """Start the registry and one client for each API."""
         screen = self._screen
-        screen.act("1. One registry, all doors open; a real client at each")
+        screen.act("1. Start a registry with all APIs enabled, and a real client for each API")
         began = time.monotonic()
         registry = await self._processes.start_registry("--xds-port", "0")
-        screen.narrate(f"process {registry.process.pid}: ready after {ms_since(began)}")
+        screen.narrate(f"The registry (pid {registry.process.pid}) was ready in {ms_since(began)}")
         self._addresses = {api.program: registry.ready[api.opens_at] for api in APIS}
         screen.table(
-            ("API", "address", "client here", "learns"),
+            ("API", "Address", "Client", "Updates"),
             [
-                (api.name, self._addresses[api.program] + api.path, api.client, api.learns)
+                (api.name, self._addresses[api.program] + api.path, api.client, api.updates)
                 for api in APIS
             ],
         )
         await asyncio.gather(*map(self._look_through, APIS))
         screen.claim(
-            f"{len(APIS)} clients, each a process of its own, are at work, and see nobody yet",
+            f"All {len(APIS)} client processes are running and see no instances yet",
             not any(client.now for client in self._clients.values()),
         )
 
     async def register(self) -> None:
-        """Three providers of one service."""
-        self._screen.act(f"2. Three providers of the service {SERVICE}, each by another door")
+        """Register three providers of the same service, each through a different API."""
+        self._screen.act(
+            f"2. Register three providers of '{SERVICE}', each through a different API"
+        )
         began = max(await asyncio.gather(*map(self._add_provider, PROVIDERS)))
         took = await self._until_seen(frozenset(PROVIDERS), began)
-        self._show(took, "every door shows the same three")
+        self._show(took, "Every API returns the same three providers")
 
     async def call_by_hand(self) -> None:
-        """What is behind the marks."""
+        """Call the providers directly, and query the registry with dig and curl if installed."""
         screen = self._screen
         places = {name: place for place, name in self._names.items() if ":" in place}
         responses = {name: await asyncio.to_thread(_call, at) for name, at in places.items()}
         screen.claim(
-            "each of them, called where the doors say that it is, answers with its name",
+            "Each provider responds with its name at the registered address",
             responses == {name: name for name in PROVIDERS},
-            f"they answered {responses}",
+            f"the responses were {responses}",
         )
         ports = sorted(str(split_host_port(place)[1]) for place in places.values())
         host, port = split_host_port(self._addresses["dns"])
         name = f"{SERVICE}.service.waypost"
         lines = await self._run("dig", f"@{host}", "-p", str(port), "+short", "SRV", name)
         if lines is not None:
-            screen.claim("dig tells their ports", sorted(x.split()[2] for x in lines) == ports)
+            screen.claim(
+                "dig returns the ports of all three providers",
+                sorted(x.split()[2] for x in lines) == ports,
+            )
         url = f"http://{self._addresses['http']}/v1/health/service/{SERVICE}?passing"
         lines = await self._run("curl", "-s", url)
         if lines is not None:
             output = "".join(lines)
-            screen.claim("so does curl", all(f'"Port":{each},' in output for each in ports))
+            screen.claim(
+                "curl returns the same ports", all(f'"Port":{each},' in output for each in ports)
+            )
 
     async def change(self) -> None:
-        """Whatever changes is seen at every door."""
-        everybody = frozenset(PROVIDERS)
+        """Make a series of changes and check that each one is visible through every API."""
+        all_providers = frozenset(PROVIDERS)
         await self._act(
-            f"3. The check of {BY_CONSUL} fails: py-consul reports it as critical",
-            everybody - {BY_CONSUL},
+            f"3. Fail the health check of {BY_CONSUL} through py-consul",
+            all_providers - {BY_CONSUL},
             lambda: self._report("critical"),
-            "a check that fails",
+            "Failed check",
         )
         await self._act(
-            f"4. The check of {BY_CONSUL} passes again",
-            everybody,
+            f"4. Pass the health check of {BY_CONSUL} again",
+            all_providers,
             lambda: self._report("passing"),
-            "a check that passes again",
+            "Recovered check",
         )
         await self._act(
-            f"5. {BY_EUREKA} is drained, by HTTP",
-            everybody - {BY_EUREKA},
+            f"5. Drain {BY_EUREKA} through the HTTP API",
+            all_providers - {BY_EUREKA},
             lambda: self._post("drain", {}),
-            "a drain",
+            "Drain",
         )
         victim = self._providers[BY_NATIVE]
         await self._act(
-            f"6. kill -9 {victim.process.pid}: {BY_NATIVE} dies, without a word to anybody",
+            f"6. Kill {BY_NATIVE} (kill -9 {victim.process.pid})",
             frozenset({BY_CONSUL}),
             lambda: self._kill(victim),
-            "a provider that is killed",
+            "Killed provider",
         )
         await self._act(
-            f"7. All come back: {BY_NATIVE} is started again, {BY_EUREKA} is in use again",
-            everybody,
+            f"7. Restart {BY_NATIVE} and return {BY_EUREKA} to service",
+            all_providers,
             self._bring_back,
-            "two that come back",
+            "Restored providers",
         )
         addresses = self._addresses["native"], self._addresses["http"]
         await run_agents_scenario(self._screen, self._processes, *addresses)
 
-    # What an act is made of
+    # Helpers for running a step
 
     async def _act(
         self, title: str, wanted: Names, do: Callable[[], Awaitable[float]], what: str
@@ -251,18 +265,20 @@ class _ApisScenario:
         screen = self._screen
         screen.act(title)
         took = await self._until_seen(wanted, await do())
-        whom = f"nobody but {_listed(wanted)}" if len(wanted) < len(PROVIDERS) else "all three"
-        self._show(took, f"every door shows {whom}")
+        expected = (
+            f"only {_listed(wanted)}" if len(wanted) < len(PROVIDERS) else "all three providers"
+        )
+        self._show(took, f"Every API returns {expected}")
         seen = {api.name: ms for api, ms in took.items() if ms is not None}
         if seen:
             first, last = min(seen, key=seen.__getitem__), max(seen, key=seen.__getitem__)
             screen.measured(
-                f"{what}: seen first, last",
+                f"{what}: fastest and slowest API",
                 f"{seen[first]:.0f} ms ({first}), {seen[last]:.0f} ms ({last})",
             )
 
     async def _until_seen(self, wanted: Names, began: float) -> dict[DemoApi, float | None]:
-        """Milliseconds until each client saw exactly these; None for those who did not."""
+        """Return the milliseconds until each client saw exactly ``wanted``, or None on timeout."""
         while True:
             took = {
                 api: (at - began) * 1000 if (at := self._first(api, wanted, began)) else None
@@ -285,13 +301,13 @@ class _ApisScenario:
             )
             for api, ms in took.items()
         ]
-        self._screen.table(("API", "client", *PROVIDERS, "after"), rows)
+        self._screen.table(("API", "Client", *PROVIDERS, "Delay"), rows)
         blind = [
-            f"{api.name} shows {_listed(self._clients[api].now) or 'nobody'}"
+            f"{api.name} returns {_listed(self._clients[api].now) or 'nothing'}"
             for api, ms in took.items()
             if ms is None
         ]
-        self._screen.claim(claim, not blind, f"after {SEEN_S_MAX:g} s {'; '.join(blind)}")
+        self._screen.claim(claim, not blind, f"after {SEEN_S_MAX:g} s, {'; '.join(blind)}")
 
     async def _look_through(self, api: DemoApi) -> None:
         actor = await self._processes.start_program(
@@ -303,7 +319,7 @@ class _ApisScenario:
         )
         self._clients[api] = ClientObservations(actor, self._names)
 
-    # What happens: each returns since when, on this machine's clock
+    # Actions. Each returns the ``time.monotonic`` value at which its change was requested.
 
     async def _add_provider(self, name: str) -> float:
         began = time.monotonic()
@@ -313,11 +329,11 @@ class _ApisScenario:
         )
         self._providers[name] = provider
         for place in [place for place, whose in self._names.items() if whose == name]:
-            del self._names[place]  # it was there in an earlier life
+            del self._names[place]  # Forget the address that the provider had before its restart.
         self._names[f"127.0.0.1:{provider.ready['port']}"] = name
         self._screen.narrate(
-            f"process {provider.process.pid}: {name} serves gRPC at port "
-            f"{provider.ready['port']}, registered {ms_since(began)} after its start"
+            f"Provider {name} (pid {provider.process.pid}, gRPC port {provider.ready['port']}) "
+            f"started and registered in {ms_since(began)}"
         )
         requested_at: float = provider.ready["began"]
         return requested_at
@@ -350,10 +366,10 @@ class _ApisScenario:
             await self._post("health", {"health": "passing"}),
         )
 
-    # With what is on many machines
+    # External tools
 
     async def _run(self, program: str, *arguments: str) -> list[str] | None:
-        """What a program prints; None where it is not installed."""
+        """Run a program, show its output and return the lines. Return None if it is not installed."""
         if shutil.which(program) is None:
             return None
         process = await asyncio.create_subprocess_exec(
@@ -368,7 +384,7 @@ class _ApisScenario:
 
 
 def _call(address: str) -> str:
-    """Ask a provider for its name; empty if it does not answer."""
+    """Call a provider over gRPC and return its name, or an empty string if the call fails."""
     library: Any = importlib.import_module("grpc")
     with library.insecure_channel(address) as channel, suppress(library.RpcError):
         name: bytes = channel.unary_unary(WHO)(b"", timeout=CALL_S_MAX)

@@ -1,8 +1,8 @@
-"""What happens in the demo of a cluster, and what is claimed of it.
+"""The scenario of ``waypost demo cluster``.
 
-All of it happens under load: calls of a service, by consumers that know the registry's address
-only, and a writer that waits for nobody.  Each act is over when a condition is met, and every claim
-is checked where it is made.
+All steps run under load. A consumer calls a service that it discovers through the registry, and a
+writer registers instances at a fixed rate. Each step waits for a condition and then checks its
+results.
 """
 
 import asyncio
@@ -24,26 +24,28 @@ from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
 LEASE_S: Final = 3
+"""The providers' lease. Short, so that a session lost during failover would show in the demo."""
 WATCHED_S: Final = 2.0
-"""How long to look on at what should not change."""
+"""How long to observe a state that should be stable. Long enough for hundreds of calls."""
 LOOK_S: Final = 0.02
+"""The delay after killing the leader during which its last responses may still arrive."""
 LAG_MAX: Final = 5
-"""What is acknowledged under load is always a few entries old."""
+"""The lag at which a member counts as caught up. Under load, it is always a few entries behind."""
 GAP_S_MAX: Final = 3.0
-"""Longer without a leader is not what was promised, on however slow a machine."""
+"""The longest acceptable pause in writes. It allows for several elections on a slow machine."""
 NEXT: Final = """
-Next:
-  waypost demo console                                               kill the leader yourself
-  waypost serve --name a --data-dir A --cluster a=H:P,b=H:P,c=H:P     the same on each machine
-  waypost cluster status                                             who leads, and how far all are
-  waypost cluster switch --engine paxos                              while it runs
-  waypost doctor                                                     what is not as it should be"""
+Next steps:
+  waypost demo console                                               Kill the leader yourself
+  waypost serve --name a --data-dir A --cluster a=H:P,b=H:P,c=H:P    Start a node on each machine
+  waypost cluster status                                             Show the leader and the lag
+  waypost cluster switch --engine paxos                              Switch the consensus engine
+  waypost doctor                                                     Check for problems"""
 
 
 async def run_cluster_scenario(
     screen: DemoScreen, processes: DemoProcesses, directory: str
 ) -> None:
-    """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
+    """Run the scenario. Raise ``DemoFailure`` if it cannot continue."""
     began = time.monotonic()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
     scenario = _ClusterScenario(screen, processes, dict(zip("abcd", addresses, strict=True)))
@@ -73,19 +75,19 @@ class _ClusterScenario:
         self._watcher: LedgerWatcher
 
     async def begin(self) -> None:
-        """Three nodes."""
-        self._screen.act("1. Three nodes, each with a disk of its own, agree by Raft")
+        """Start three nodes and wait until they form a cluster."""
+        self._screen.act("1. Start a three-node Raft cluster")
         began = time.monotonic()
         await asyncio.gather(*(self._start_member(name) for name in "abc"))
         state = await self._until_members("abc")
         ready = ms_since(began)
         self._show(state)
-        self._screen.measured("three nodes started, from nothing, until they agree", ready)
+        self._screen.measured("Time to form a new three-node cluster", ready)
 
     async def go_on(
         self, registry: waypost.Registry, writer: LedgerWriter, watcher: LedgerWatcher
     ) -> None:
-        """Everything else, under load."""
+        """Start the providers and the traffic, then run the remaining steps."""
         self._registry, self._writer, self._watcher = registry, writer, watcher
         server = ",".join(self._addresses[name] for name in "abc")
         providers = [f"hello-{number}" for number in (1, 2)]
@@ -116,24 +118,24 @@ class _ClusterScenario:
             await self._watcher.stop()
 
     async def _share(self) -> None:
-        await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls of both providers")
+        await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")
         await until(lambda: self._writer.rate(WINDOW_S) > 0, "acknowledged writes")
         began = time.monotonic()
         await asyncio.sleep(WATCHED_S)
         shares = self._traffic.shares_since(began)
         self._screen.claim(
-            f"two providers, called by one consumer; {self._writer.rate(WINDOW_S):.0f} writes/s, "
-            "each on the disks of two nodes before it is acknowledged",
+            "One consumer calls two providers while the cluster commits "
+            f"{self._writer.rate(WINDOW_S):.0f} writes/s, each stored on at least two nodes",
             len(shares) == 2 and not self._writer.failed,
         )
-        self._screen.claim_no_failure(self._traffic, "none", began)
+        self._screen.claim_no_failure(self._traffic, "during this step", began)
 
     async def _kill_the_leader(self) -> None:
         screen, writer = self._screen, self._writer
         before = await self._fetch_status()
         victim = self._members[before.leader]
         pid = victim.process.pid
-        screen.act(f"2. kill -9 {pid}: node {before.leader}, the leader, dies under load")
+        screen.act(f"2. Kill the leader, node {before.leader}, under load (kill -9 {pid})")
         killed = time.monotonic()
         self._processes.kill(victim)
         state = await self._until_led(but=before.leader)
@@ -141,98 +143,101 @@ class _ClusterScenario:
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(killed)
         screen.claim(
-            f"node {state.leader} leads; from the last acknowledged write before to the first "
-            f"after: {gap_s * 1000:.0f} ms",
+            f"Node {state.leader} is the new leader, and writes paused for {gap_s * 1000:.0f} ms",
             gap_s < GAP_S_MAX and state.leader != before.leader,
         )
-        screen.measured("the leader killed: nobody answers for", f"{gap_s * 1000:.0f} ms")
+        screen.measured("Write pause after killing the leader", f"{gap_s * 1000:.0f} ms")
         await self._claim_nothing_lost(killed)
         began = time.monotonic()
         await self._start_member(before.leader)
         await self._until_members("abc")
         shown = ms_since(began)
-        screen.narrate(f"node {before.leader} is started again, and holds everything after {shown}")
-        screen.measured("a node started again, until it holds everything", shown)
+        screen.narrate(f"Node {before.leader} restarted and caught up in {shown}")
+        screen.measured("Time for a node to restart and catch up", shown)
 
     async def _switch(self, engine: str) -> None:
         screen, writer = self._screen, self._writer
         before = await self._fetch_status()
         number = {"paxos": 3, "raft": 4}[engine]
-        screen.act(f"{number}. {before.engine} becomes {engine}, while it runs")
+        screen.act(f"{number}. Switch the running cluster from {before.engine} to {engine}")
         began = time.monotonic()
         state = await request_cluster(self._server, ClusterRequest("switch", engine=engine))
         done = time.monotonic()
-        screen.narrate(f"decided and at work after {(done - began) * 1000:.0f} ms")
+        screen.narrate(f"The switch completed in {(done - began) * 1000:.0f} ms")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(began)
         screen.claim(
-            f"epoch {before.epoch} by {before.engine} has ended, epoch {state.epoch} is by "
-            f"{state.engine}, led by node {state.leader}",
+            f"Epoch {state.epoch} ({state.engine}) replaced epoch {before.epoch} "
+            f"({before.engine}), and node {state.leader} is the leader",
             state.engine == engine and state.epoch == before.epoch + 1,
         )
         screen.claim(
-            f"the longest pause between two acknowledged writes: {gap_s * 1000:.0f} ms",
+            f"The longest pause between acknowledged writes was {gap_s * 1000:.0f} ms",
             0 < gap_s < GAP_S_MAX,
         )
-        screen.measured(f"{before.engine} to {engine}: the pause", f"{gap_s * 1000:.0f} ms")
+        screen.measured(
+            f"Write pause when switching from {before.engine} to {engine}", f"{gap_s * 1000:.0f} ms"
+        )
         await self._claim_nothing_lost(began)
 
     async def _replace_a_lost_disk(self) -> None:
         screen, processes = self._screen, self._processes
         before = await self._fetch_status()
         lost = next(name for name in sorted(self._members) if name != before.leader)
-        screen.act(f"5. Node {lost} dies, and its disk is gone: node d takes its place")
+        screen.act(f"5. Kill node {lost}, delete its data, and replace it with node d")
         began = time.monotonic()
         processes.kill(self._members.pop(lost))
         processes.wipe(lost)
         await self._start_member("d", "--join", self._addresses[before.leader], "--learner")
-        screen.narrate(f"process {self._members['d'].process.pid}: node d follows, without a vote")
+        screen.narrate(
+            f"Node d (pid {self._members['d'].process.pid}) joined as a non-voting learner"
+        )
         await self._replace(lost, "d")
         state = await self._until_members("".join(sorted(self._members)))
         shown = ms_since(began)
         self._show(state)
         screen.claim(
-            f"the members are {', '.join(sorted(self._members))}; {shown} after the loss",
+            f"The members are {', '.join(sorted(self._members))}, and the replacement took {shown}",
             state.epoch == before.epoch + 1,
         )
-        screen.measured("a lost node replaced by a new one", shown)
+        screen.measured("Time to replace a lost node", shown)
         await asyncio.sleep(WATCHED_S / 2)
         await self._claim_nothing_lost(began)
 
     async def _account(self) -> None:
         screen, writer, watcher = self._screen, self._writer, self._watcher
-        screen.act("6. The books are balanced")
+        screen.act("6. Verify all writes")
         await writer.stop()
         acknowledged = writer.acknowledged
-        await until(lambda: watcher.has_seen(acknowledged), "the watcher to be told of all writes")
+        await until(lambda: watcher.has_seen(acknowledged), "the watcher to receive all writes")
         held = [await self._held_at(name) for name in sorted(self._members)]
         lost = [name for name in acknowledged if not all(name in each for each in held)]
         screen.claim(
-            f"all {len(acknowledged)} acknowledged writes are read at each of the three nodes",
+            f"All {len(acknowledged)} acknowledged writes are readable on each of the three nodes",
             not lost,
-            f"{len(lost)} are not",
+            f"{len(lost)} missing",
         )
         violations = watcher.violations(acknowledged)
         screen.claim(
-            "a watcher was told of each of them, once, in order",
+            "A watcher received every write exactly once and in order",
             not violations,
             violations,
         )
         counts = f"{len(acknowledged)}, {len(writer.failed)}, {len(lost)}"
-        screen.measured("writes acknowledged, failed, lost", counts)
+        screen.measured("Writes acknowledged, failed, lost", counts)
 
-    # What the claims are made of
+    # Helpers
 
     async def _claim_nothing_lost(self, began: float) -> None:
         acknowledged = set(self._writer.acknowledged)
         result = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
         lost = acknowledged - {record.instance.id for record in result.records}
         self._screen.claim(
-            f"every one of {len(acknowledged)} acknowledged writes is there, and none failed",
+            f"All {len(acknowledged)} acknowledged writes are present, and no write failed",
             not lost and not self._writer.failed,
             "; ".join([f"{len(lost)} lost", *self._writer.failed[:1]]),
         )
-        self._screen.claim_no_failure(self._traffic, "none", began)
+        self._screen.claim_no_failure(self._traffic, "during this step", began)
 
     async def _held_at(self, name: str) -> set[str]:
         async with waypost.connect(self._addresses[name], cache_dir=None) as registry:
@@ -252,7 +257,7 @@ class _ClusterScenario:
         return await request_cluster(self._server, ClusterRequest("status"))
 
     async def _until_led(self, but: str) -> ClusterState:
-        """Wait until a node leads that is not ``but``."""
+        """Wait until a node other than ``but`` is the leader."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
@@ -263,7 +268,7 @@ class _ClusterScenario:
         return await until_given(look, "a leader")
 
     async def _replace(self, lost: str, newcomer: str) -> None:
-        """Put the newcomer in the place of the lost one, as soon as it has caught up."""
+        """Replace the lost member with the new node, retrying until the new node has caught up."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
@@ -275,7 +280,7 @@ class _ClusterScenario:
         await until_given(look, f"node {newcomer} to become a member")
 
     async def _until_members(self, names: str) -> ClusterState:
-        """Wait until these are the members, one leads, and all hold what is committed."""
+        """Wait until the cluster has a leader and exactly these voting members, all caught up."""
 
         async def look() -> ClusterState | None:
             state = await self._until_led(but="")
@@ -288,14 +293,14 @@ class _ClusterScenario:
             )
             return state if is_so else None
 
-        return await until_given(look, f"{', '.join(names)} to be the members")
+        return await until_given(look, f"{', '.join(names)} to become the members")
 
     def _show(self, state: ClusterState) -> None:
         for each in state.members:
             pid = self._members[each.name].process.pid
-            self._screen.narrate(f"node {each.name} at {each.address} (process {pid})")
+            self._screen.narrate(f"Node {each.name} (pid {pid}) is listening on {each.address}")
         self._screen.narrate(
-            f"engine {state.engine}, epoch {state.epoch}, node {state.leader} leads"
+            f"Node {state.leader} is the leader ({state.engine}, epoch {state.epoch})"
         )
 
     def _writes(self) -> str:

@@ -1,7 +1,7 @@
-"""The writer and the watcher of the cluster's demo: each acknowledged write is accounted for, once.
+"""The writer and watcher that ``waypost demo cluster`` uses to detect lost or repeated writes.
 
-The writer registers one new instance after the other at a steady rate, whatever becomes of the
-earlier ones (an open loop).  The watcher is told of each.
+The writer registers new instances at a fixed rate without waiting for earlier writes to complete
+(an open loop). The watcher records every change that it receives.
 """
 
 import asyncio
@@ -16,38 +16,39 @@ from waypost.errors import WaypostError
 
 LEDGER: Final = "ledger"
 RATE: Final = 100
-"""Writes per second."""
+"""Writes per second. One write every 10 ms sets the resolution of the measured pauses."""
 WRITE_S_MAX: Final = 15.0
+"""The write timeout. Much longer than a failover, so that writes are retried and do not fail."""
 
 
 class LedgerWriter:
-    """Writes, and remembers what was acknowledged, and when."""
+    """A background writer that records which writes were acknowledged and when."""
 
     def __init__(self, registry: waypost.Registry) -> None:
         self._registry = registry
         self.acknowledged: set[str] = set()
-        """The ids of instances."""
+        """The instance ids of the acknowledged writes."""
         self.failed: list[str] = []
         self._times: list[float] = []
         self._is_over = False
         self._task = asyncio.create_task(self._write_all())
 
     async def stop(self) -> None:
-        """Write no more, and wait for the writes that are under way."""
+        """Stop writing and wait for the writes in flight."""
         self._is_over = True
         await self._task
 
     def rate(self, span_s: float) -> float:
-        """How many writes a second were acknowledged lately."""
+        """Return the acknowledged writes per second over the last ``span_s`` seconds."""
         since = time.monotonic() - span_s
         return sum(1 for at in self._times[-int(4 * RATE * span_s) :] if at >= since) / span_s
 
     def has_response_since(self, timestamp: float) -> bool:
-        """Whether anything was acknowledged after that."""
+        """Return True if a write was acknowledged after ``timestamp``."""
         return bool(self._times) and self._times[-1] > timestamp
 
     def longest_gap_s(self, since: float) -> float:
-        """The longest time without an acknowledgement, from just before that moment on."""
+        """Return the longest gap between acknowledgments, from the last one before ``since``."""
         earlier = [at for at in self._times if at <= since][-1:]
         times = [*earlier, *(at for at in self._times if at > since)]
         return max((b - a for a, b in pairwise(times)), default=0.0)
@@ -75,7 +76,7 @@ class LedgerWriter:
 
 
 class LedgerWatcher:
-    """Is told of every write, and remembers in which order."""
+    """A background watcher that records the order in which writes arrive."""
 
     def __init__(self, registry: waypost.Registry) -> None:
         self._watch = registry.watch(LEDGER)
@@ -87,11 +88,11 @@ class LedgerWatcher:
         await self._task
 
     def has_seen(self, ids: Collection[str]) -> bool:
-        """Whether it was told of all these."""
+        """Return True if the watcher has received a change for every id."""
         return set(ids) <= {id for _, id in self._changes}
 
     def violations(self, acknowledged: Collection[str]) -> str:
-        """What was wrong about the changes that it was told of; empty for nothing."""
+        """Describe any repeated, missing or reordered changes, or return an empty string."""
         return find_violations(self._changes, acknowledged)
 
     async def _follow(self) -> None:
@@ -100,14 +101,17 @@ class LedgerWatcher:
 
 
 def find_violations(changes: Sequence[tuple[int, str]], acknowledged: Collection[str]) -> str:
-    """What is wrong about changes, given by revision and id; empty for nothing."""
+    """Check a sequence of (revision, id) changes against the acknowledged writes.
+
+    Return a description of any repeated, missing or reordered changes, or an empty string.
+    """
     counts = Counter(id for _, id in changes)
     repeated = sum(count > 1 for count in counts.values())
     missing = sum(id not in counts for id in acknowledged)
     revisions = [revision for revision, _ in changes]
     violations = {
-        f"{repeated} twice": repeated,
-        f"{missing} never": missing,
+        f"{repeated} repeated": repeated,
+        f"{missing} missing": missing,
         "out of order": revisions != sorted(revisions),
     }
     return ", ".join(words for words, is_so in violations.items() if is_so)

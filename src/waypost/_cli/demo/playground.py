@@ -1,7 +1,7 @@
-"""A small shop on three nodes that runs until Ctrl-C, for looking at it in the console.
+"""The sample system behind ``waypost demo console``: three nodes and a small online shop.
 
-The nodes are processes.  The shop's services are HTTP servers in this one, which really call each
-other, each with a client of its own.
+The nodes are child processes. The shop's instances are HTTP servers in this process. They send real
+requests to each other, each through its own registry client.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from waypost._protocol.host_port import split_host_port
 from waypost.errors import WaypostError
 
 AWAY_S: Final = 10.0
+"""How long a killed node stays down. Long enough to see the outage in the console."""
 SHOP: Final = {
     "web": ((5, 5), ("orders", "search")),
     "orders": ((20, 20, 70), ("billing", "stock")),
@@ -30,7 +31,7 @@ SHOP: Final = {
     "billing": ((30, 30), ()),
     "stock": ((10, 10, 10), ()),
 }
-"""For each service: the milliseconds that each instance takes, and whom it calls."""
+"""The latency of each instance in milliseconds, and the dependencies, by service name."""
 
 
 async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:
@@ -46,13 +47,15 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         if len(nodes) == len(addresses):
             leader = (await registry.status()).leader
             victims = sorted(nodes, key=lambda name: name != leader)[:count]
-            screen.narrate(f"kill -9 of {' and '.join(victims)}, for {AWAY_S:g} s")
+            screen.narrate(
+                f"Killing {' and '.join(victims)} (kill -9) and restarting in {AWAY_S:g} s"
+            )
             for name in victims:
                 processes.kill(nodes.pop(name))
             await asyncio.sleep(AWAY_S)
             await asyncio.gather(*map(start, victims))
 
-    screen.act("Three nodes and a small shop are starting")
+    screen.act("Starting three nodes and a sample online shop")
     await asyncio.gather(*map(start, addresses))
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         registry = await stack.enter_async_context(waypost.connect(server, cache_dir=None))
@@ -60,7 +63,9 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
             for number, ms in enumerate(speeds, 1):
                 tasks.create_task(_instance(server, service, number, ms))
         page = stack.enter_context(PageServer(0, await asyncio.to_thread(RegistryHttp, server)))
-        page.key = "open"  # as this registry is; the header still keeps other sites' pages out
+        # The demo registry is open, so the key is not secret. Requiring the key header still blocks
+        # cross-site requests.
+        page.key = "open"
         submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         page.actions = {
             "/demo/kill-leader": lambda: submit(kill(1)),
@@ -69,8 +74,8 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         threading.Thread(target=page.serve_forever, daemon=True).start()
         stack.callback(page.shutdown)
         screen.narrate(f"The console is at http://{page.host}/")
-        screen.narrate(f"In a terminal: waypost top --server {addresses['a']}")
-        screen.narrate("Ctrl-C ends it.")
+        screen.narrate(f"For a terminal view, run: waypost top --server {addresses['a']}")
+        screen.narrate("Press Ctrl-C to stop.")
 
 
 async def _instance(server: str, service: str, number: int, ms: int) -> None:
@@ -102,7 +107,8 @@ async def _instance(server: str, service: str, number: int, ms: int) -> None:
                 with suppress(httpx2.HTTPError, WaypostError):
                     for callee in SHOP[service][1]:
                         await http.get(f"http://{callee}/")
-                    if (service, number, turn % 40) == ("stock", 3, 8):  # so that there are writes
-                        await registration.set_health("critical", "its database does not answer")
+                    # Toggle one instance's health, so the console has changes to show.
+                    if (service, number, turn % 40) == ("stock", 3, 8):
+                        await registration.set_health("critical", "The database is not responding.")
                     elif (service, number, turn % 40) == ("stock", 3, 28):
                         await registration.set_health("passing")

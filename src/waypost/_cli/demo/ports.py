@@ -1,7 +1,7 @@
-"""Ports for programs that have to know each other's before they start.
+"""Port allocation for processes that need each other's addresses before they start.
 
-They are below those that systems give to whoever connects (from 32768 on Linux, 49152 elsewhere:
-RFC 6335, section 6), so none is taken by a passing connection before its program listens there.
+The ports are below the ephemeral range, which starts at 32768 on Linux and 49152 elsewhere (RFC
+6335, section 6). An outgoing connection therefore cannot take a port before its process binds it.
 """
 
 import atexit
@@ -14,15 +14,16 @@ from typing import Final
 FIRST: Final = 20_000
 LAST: Final = 32_000
 _RESERVED_MAX: Final = 64
+"""The number of recent reservations to keep. Each one uses a file descriptor."""
 _reserved: deque[socket.socket] = deque()
 
 
 def free_ports(count: int) -> list[int]:
-    """So many ports of the loopback address that nobody listens on."""
+    """Reserve and return ``count`` unused loopback ports."""
     found: set[int] = set()
     for port in Random().sample(range(FIRST, LAST), LAST - FIRST):
         if port // 1000 % 2:
-            continue  # the Nacos door listens 1000 above a node's HTTP port
+            continue  # Leave room for the Nacos gRPC port, which is the HTTP port plus 1000.
         try:
             socket.create_server(("127.0.0.1", port)).close()
             _reserve(port)
@@ -35,9 +36,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def _reserve(port: int) -> None:
-    """Keep other callers off a port, also while its program restarts; raises ``OSError``.
+    """Reserve a port against other users of this module, even while its listener restarts.
 
-    The lock is a name in Linux's abstract namespace (unix(7)), which ends with this process.
+    The lock is a socket name in Linux's abstract namespace (see unix(7)), so it is released when
+    this process exits. Raise ``OSError`` if the port is already reserved.
     """
     if sys.platform == "linux":
         _reserved.append(socket.create_server(f"\0waypost-{port}", family=socket.AF_UNIX))

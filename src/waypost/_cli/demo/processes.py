@@ -1,7 +1,7 @@
-"""The processes of the demo: started, killed, and in the end all gone.
+"""Child process management for the demos.
 
-Every process that was started has either ended or is in ``_running``, and ``end`` kills those; it
-needs no event loop, so it works wherever an interruption hits.
+Every started process has either exited or is listed in ``_running``. ``end`` kills the listed
+processes without using the event loop, so cleanup works after an interrupt at any point.
 """
 
 import asyncio
@@ -16,14 +16,18 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 READY_S_MAX: Final = 45.0
+"""The startup timeout. Generous, because many interpreters may start together on a slow machine."""
 END_S_MAX: Final = 10.0
+"""How long a provider may take to deregister and exit. Generous, so that slow machines pass."""
 WAIT_S_MAX: Final = 15.0
+"""The timeout for any awaited condition. Several times the longest expected wait."""
 LAST_LINES: Final = 5
+"""The stderr lines to show per process after a failure. Enough for the end of a traceback."""
 _T = TypeVar("_T")
 
 
 class DemoFailure(Exception):
-    """The demo cannot go on; the message says why."""
+    """The demo cannot continue."""
 
 
 class DemoProcess:
@@ -31,7 +35,7 @@ class DemoProcess:
         self.name = name
         self.process = process
         self.ready: dict[str, Any] = {}
-        """What it printed once it was ready."""
+        """The JSON object that the process printed when it became ready."""
 
 
 class DemoProcesses:
@@ -40,7 +44,7 @@ class DemoProcesses:
         self._running: dict[str, DemoProcess] = {}
 
     async def start_registry(self, *options: str, name: str = "local") -> DemoProcess:
-        """Start a node, again if it ran before, on the data that it has."""
+        """Start a node, reusing its data directory if it has run before."""
         ports = [
             word
             for option in ("--port", "--http-port", "--dns-port")
@@ -51,36 +55,38 @@ class DemoProcesses:
         return await self._start(name, "waypost", "serve", "--quiet", *ports, *data, *options)
 
     def wipe(self, name: str) -> None:
-        """Delete all data of a node."""
+        """Delete a node's data directory."""
         shutil.rmtree(self._directory / f"data-{name}")
 
     async def start_program(self, name: str, module: str, *arguments: str) -> DemoProcess:
-        """Start another program of the demo and wait until it prints its first line."""
+        """Run a module of the demo package and wait for its first line of output."""
         return await self._start(name, f"waypost._cli.demo.{module}", *arguments)
 
     def kill(self, process: DemoProcess) -> None:
-        """End it by SIGKILL, without any warning."""
+        """Kill a process with SIGKILL and wait for it to exit."""
         process.process.kill()
         self._forget(process)
 
     async def dismiss(self, process: DemoProcess) -> int:
-        """Let a provider end by itself; returns its exit code."""
+        """Stop a provider gracefully by closing its standard input, and return its exit code."""
         assert process.process.stdin is not None
         process.process.stdin.close()
         try:
             code = await asyncio.to_thread(process.process.wait, END_S_MAX)
         except subprocess.TimeoutExpired:
-            raise DemoFailure(f"{process.name} did not end within {END_S_MAX:g} s") from None
+            raise DemoFailure(
+                f"Process {process.name} did not exit within {END_S_MAX:g} s."
+            ) from None
         self._forget(process)
         return code
 
     def end(self) -> None:
-        """Kill all that still run."""
+        """Kill all remaining processes."""
         for process in list(self._running.values()):
             self.kill(process)
 
     def last_errors(self) -> list[str]:
-        """The last lines that each process printed on stderr."""
+        """Return the last stderr lines of each process, prefixed with the process name."""
         return [
             f"{path.stem}: {line}"
             for path in sorted(self._directory.glob("*.err"))
@@ -94,16 +100,17 @@ class DemoProcesses:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                env=os.environ | {"TMPDIR": str(self._directory)},  # so that it leaves nothing
+                # Keep the child's temporary files in the demo directory, which is deleted on exit.
+                env=os.environ | {"TMPDIR": str(self._directory)},
             )
         started = self._running[name] = DemoProcess(name, process)
         try:
             async with asyncio.timeout(READY_S_MAX):
                 line = await _first_line(process)
         except TimeoutError:
-            raise DemoFailure(f"{name} was not ready within {READY_S_MAX:g} s") from None
+            raise DemoFailure(f"Process {name} was not ready within {READY_S_MAX:g} s.") from None
         if not line:
-            raise DemoFailure(f"{name} ended before it was ready")
+            raise DemoFailure(f"Process {name} exited before it was ready.")
         started.ready = json.loads(line)
         return started
 
@@ -116,7 +123,7 @@ class DemoProcesses:
 
 
 async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
-    """The first line that it prints, or nothing if it ends before."""
+    """Return the process's first line of output, or empty bytes if it exits without output."""
     assert process.stdout is not None
     loop = asyncio.get_running_loop()
     has_output = asyncio.Event()
@@ -125,11 +132,12 @@ async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
         await has_output.wait()
     finally:
         loop.remove_reader(process.stdout)
-    return process.stdout.readline()  # it is there: written at once, and shorter than a pipe
+    # This does not block, because the child writes the short line in a single call.
+    return process.stdout.readline()
 
 
 async def until(is_so: Callable[[], bool], what: str) -> None:
-    """Wait for a condition.  Raises ``DemoFailure`` if it is not met in time."""
+    """Wait until a condition is true. Raise ``DemoFailure`` on timeout."""
 
     async def look() -> bool:
         return is_so()
@@ -140,10 +148,10 @@ async def until(is_so: Callable[[], bool], what: str) -> None:
 async def until_given(
     look: Callable[[], Awaitable[_T | None]], what: str, *, every_s: float = 0.02
 ) -> _T:
-    """Wait until a look gives something.  Raises ``DemoFailure`` if it does not in time."""
+    """Poll until ``look`` returns a true value, and return it. Raise ``DemoFailure`` on timeout."""
     deadline = time.monotonic() + WAIT_S_MAX
     while not (found := await look()):
         if time.monotonic() > deadline:
-            raise DemoFailure(f"waited {WAIT_S_MAX:g} s in vain for {what}")
+            raise DemoFailure(f"Timed out after {WAIT_S_MAX:g} s waiting for {what}.")
         await asyncio.sleep(every_s)
     return found

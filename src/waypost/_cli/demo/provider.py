@@ -1,10 +1,10 @@
-"""A provider of the demo: it answers with its name, and registers itself through one of the doors.
+"""The demo provider, which registers itself and responds to every call with its name.
 
     python -m waypost._cli.demo.provider PROTOCOL API ADDRESS SERVICE NAME TTL
 
-It answers by HTTP, gRPC or MCP, prints one line when it is registered, and ends when its standard
-input does: so it never outlives the demo, however that ends.  One that has a check of Consul's
-reads there how it is: ``critical`` or ``passing``.
+The provider serves HTTP, gRPC or MCP and prints one JSON line after registering. It exits when its
+standard input closes, so it never outlives the demo. Writing ``critical`` or ``passing`` to its
+standard input changes the health that it reports.
 """
 
 import asyncio
@@ -26,17 +26,22 @@ from waypost._protocol.host_port import split_host_port
 
 HOST: Final = "127.0.0.1"
 REPORT_EVERY_S: Final = 1.0
-SERVER: Final = {"name": "com.example/tools", "description": "Tells who it is", "version": "1.0.0"}
+"""How often to update the Consul TTL check. Well below the TTL that the demo uses."""
+SERVER: Final = {
+    "name": "com.example/tools",
+    "description": "Returns the replica name",
+    "version": "1.0.0",
+}
 Report = Callable[[str], None]
-"""Tells the registry how the provider is."""
+"""A function that reports the provider's health to the registry."""
 
 
 def serve_http(name: bytes) -> int:
-    """Answer by HTTP from now on; returns the port."""
+    """Start an HTTP server in the background and return its port."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
-        wbufsize = -1  # head and body in one packet
+        wbufsize = -1  # Buffer the output to send the headers and body in one packet.
 
         def do_GET(self) -> None:
             self.send_response(200)
@@ -53,7 +58,7 @@ def serve_http(name: bytes) -> int:
 
 
 def serve_grpc(name: bytes) -> int:
-    """Answer by gRPC from now on; returns the port."""
+    """Start a gRPC server in the background and return its port."""
     library: Any = importlib.import_module("grpc")
 
     def respond(_request: bytes, _context: object) -> bytes:
@@ -67,12 +72,13 @@ def serve_grpc(name: bytes) -> int:
     )
     port: int = server.add_insecure_port(f"{HOST}:0")
     server.start()
-    threading.Thread(target=server.wait_for_termination, daemon=True).start()  # it keeps the server
+    # The thread holds a reference to the server, which prevents its garbage collection.
+    threading.Thread(target=server.wait_for_termination, daemon=True).start()
     return port
 
 
 def serve_mcp(name: bytes) -> int:
-    """Answer by the official SDK of MCP from now on; returns the port."""
+    """Start an MCP server in the background with the official SDK and return its port."""
     library: Any = importlib.import_module("mcp.server")
     uvicorn: Any = importlib.import_module("uvicorn")
 
@@ -92,7 +98,7 @@ def serve_mcp(name: bytes) -> int:
 def native(
     address: str, service: str, name: str, port: int, ttl_s: int, **more: Any
 ) -> Generator[Report, None, None]:
-    """Register by Waypost's own client."""
+    """Register with Waypost's own client."""
     with (
         waypost.connect(address, cache_dir=None) as registry,
         registry.register(
@@ -106,7 +112,7 @@ def native(
 def consul(
     address: str, service: str, name: str, port: int, ttl_s: int
 ) -> Generator[Report, None, None]:
-    """Register by py-consul, with a check that this process reports on again and again."""
+    """Register with py-consul, and update a TTL check from a background thread."""
     library: Any = importlib.import_module("consul")
     client = library.Consul(*split_host_port(address))
     check, check_id = library.Check.ttl(f"{ttl_s}s"), f"service:{name}"
@@ -119,7 +125,7 @@ def consul(
             last = health
             agent = client.agent.check
             send = agent.ttl_pass if health == "passing" else agent.ttl_fail
-            send(check_id, notes=f"it reports that it is {health}")
+            send(check_id, notes=f"The provider reported {health}.")
 
     def repeat() -> None:
         while True:
@@ -135,7 +141,7 @@ def consul(
 def eureka(
     address: str, service: str, name: str, port: int, ttl_s: int
 ) -> Generator[Report, None, None]:
-    """Register by py-eureka-client, which renews in a thread of its own."""
+    """Register with py-eureka-client, which renews the lease from its own thread."""
     library: Any = importlib.import_module("py_eureka_client.eureka_client")
     client = library.EurekaClient(
         eureka_server=f"http://{address}/eureka",
@@ -158,8 +164,8 @@ REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
 
 
 def main(protocol: str, api: str, address: str, service: str, name: str, ttl_s: str) -> None:
-    """Serve until standard input ends."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the demo
+    """Register and serve until standard input closes."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     send = own_stdout()
     port = SERVE[protocol](name.encode())
     began = time.monotonic()

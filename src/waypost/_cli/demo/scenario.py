@@ -1,7 +1,7 @@
-"""What happens in the demo, and what is claimed of it.
+"""The scenario of ``waypost demo``.
 
-Each act does one thing to a system that is under traffic, waits until a condition is met (never
-for a fixed time, but where time itself is the point), and checks what the documentation promises.
+Each step makes one change to a system under traffic, waits for a condition, and checks a documented
+guarantee. Fixed delays are used only to observe the system over a period of time.
 """
 
 import asyncio
@@ -20,22 +20,28 @@ from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
 POLICY: Final = "round_robin"
-"""So that a share that is not even has a reason."""
+"""Round robin spreads calls evenly, so an uneven share indicates a real problem."""
 LEASE_S: Final = 3
+"""The providers' lease. Short, because the demo waits for longer than a full lease."""
 NOTICED_S_MAX: Final = 1.0
+"""How long the consumer may take to drop a killed provider.
+
+It is shorter than the lease, so lease expiry alone cannot pass the check.
+"""
 WATCHED_S: Final = 2.0
-"""How long to look on at what should not change."""
+"""How long to observe a state that should be stable. Long enough for hundreds of calls."""
 SHARE_MIN: Final = 0.4
+"""The minimum share of calls for each of two providers: one half, less a margin for noise."""
 NEXT: Final = """
-Next:
-  waypost serve --data-dir ./registry          a registry of your own
-  waypost register web --port 8000 -- CMD      run a program, registered
-  waypost watch                                see it come and go
-  waypost --help                               and everything else"""
+Next steps:
+  waypost serve --data-dir ./registry          Start your own registry
+  waypost register web --port 8000 -- CMD      Run and register a program
+  waypost watch                                Watch instances change
+  waypost --help                               List all commands"""
 
 
 async def run_scenario(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
-    """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
+    """Run the scenario. Raise ``DemoFailure`` if it cannot continue."""
     began = time.monotonic()
     scenario = _Scenario(screen, processes)
     await scenario.begin()
@@ -56,21 +62,21 @@ class _Scenario:
         self.server = ""
 
     async def begin(self) -> None:
-        """A registry."""
+        """Start the registry."""
         screen = self._screen
-        screen.act("1. A registry, two providers, one consumer")
+        screen.act("1. Start a registry, two providers and a consumer")
         began = time.monotonic()
         self._registry_process = await self._processes.start_registry()
         self.server = self._registry_process.ready["native"]
         ready = ms_since(began)
         screen.narrate(
-            f"process {self._registry_process.process.pid}: a registry at {self.server}, "
-            f"durable, ready after {ready}"
+            f"The registry (pid {self._registry_process.process.pid}) started on {self.server} in "
+            f"{ready} and stores its data on disk"
         )
-        screen.measured("a registry started, from nothing", ready)
+        screen.measured("Time to start a new registry", ready)
 
     async def go_on(self, registry: Registry) -> None:
-        """Everything else, under traffic."""
+        """Start the providers and the traffic, then run the remaining steps."""
         self._registry = registry
         await asyncio.gather(*(self._add_provider(f"hello-{n}") for n in (1, 2)))
         self._service = registry.service(SERVICE, POLICY)
@@ -88,98 +94,99 @@ class _Scenario:
             await self._traffic.stop()
 
     async def _share(self) -> None:
-        await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls of both providers")
+        await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls to both providers")
         began = time.monotonic()
         await asyncio.sleep(WATCHED_S)
         shares = self._traffic.shares_since(began)
         self._screen.claim(
-            "both providers get their share of the calls: " + _shown(shares),
+            "Calls are spread evenly over both providers: " + _shown(shares),
             len(shares) == 2 and min(shares.values()) >= SHARE_MIN,
         )
-        self._claim_no_failure("none", began)
+        self._claim_no_failure("in normal operation", began)
 
     async def _kill_a_provider(self) -> None:
         screen, processes, traffic = self._screen, self._processes, self._traffic
         victim, other = self._providers
-        screen.act(
-            f"2. kill -9 {victim.process.pid}: {victim.name} dies, without a word to anybody"
-        )
+        screen.act(f"2. Kill the provider {victim.name} (kill -9 {victim.process.pid})")
         killed = time.monotonic()
         processes.kill(victim)
-        await until(lambda: victim.name not in self._usable(), "the consumer to notice")
+        await until(lambda: victim.name not in self._usable(), "the consumer to detect the failure")
         noticed = time.monotonic()
         shown = f"{(noticed - killed) * 1000:.0f} ms"
         screen.claim(
-            f"after {shown} the consumer sends it nothing more", noticed - killed < NOTICED_S_MAX
+            f"The consumer stopped calling {victim.name} after {shown}",
+            noticed - killed < NOTICED_S_MAX,
         )
-        screen.measured("a provider killed: until the consumer's view is without it", shown)
+        screen.measured("Time until the consumer dropped the killed provider", shown)
         await asyncio.sleep(WATCHED_S)
         meanwhile = traffic.during(killed, noticed)
         failed = sum(bool(sample.error) for sample in meanwhile)
-        screen.narrate(f"calls meanwhile: {len(meanwhile)}, of which {failed} failed")
-        screen.measured("calls that failed meanwhile (nothing was retried)", str(failed))
-        self._claim_no_failure("none after that", noticed)
+        screen.narrate(f"{failed} of {len(meanwhile)} calls failed during that time")
+        screen.measured("Calls that failed during that time (without retries)", str(failed))
+        self._claim_no_failure("after that", noticed)
         shares = traffic.shares_since(noticed)
-        screen.claim(f"all traffic is with {other.name}", list(shares) == [other.name])
-        await until(lambda: victim.name not in self._known(), "it to be deregistered")
+        screen.claim(f"All traffic now goes to {other.name}", list(shares) == [other.name])
+        await until(lambda: victim.name not in self._known(), "the provider to be deregistered")
         screen.narrate(
-            f"its grace of 2 s over, it was deregistered {s_since(killed)} after its death"
+            f"The registry deregistered {victim.name} {s_since(killed)} after the kill (the grace "
+            "period is 2 s)"
         )
         self._providers = [other]
         began = time.monotonic()
         newcomer = await self._add_provider("hello-3")
         await until(
-            lambda: newcomer.name in traffic.shares_since(began), "the newcomer's first call"
+            lambda: newcomer.name in traffic.shares_since(began),
+            "the first call to the new provider",
         )
         called = min(s.ended for s in traffic.since(began) if s.instance == newcomer.name)
         shown = f"{(called - began) * 1000:.0f} ms"
-        screen.narrate(
-            f"{newcomer.name} answers its first call {shown} after its process was started"
-        )
-        screen.measured("a new provider: from its process's start to its first call", shown)
+        screen.narrate(f"{newcomer.name} served its first call {shown} after it was started")
+        screen.measured("Time from starting a provider to its first call", shown)
 
     async def _kill_the_registry(self) -> None:
         screen, traffic = self._screen, self._traffic
         before = await self._registry.status()
         known = await self._instances()
         pid = self._registry_process.process.pid
-        screen.act(f"3. kill -9 {pid}: the registry dies")
+        screen.act(f"3. Kill the registry (kill -9 {pid})")
         killed = time.monotonic()
         self._processes.kill(self._registry_process)
-        await until(lambda: self._service.source == "cache", "the consumer to notice")
+        await until(lambda: self._service.source == "cache", "the consumer to detect the failure")
         await asyncio.sleep(WATCHED_S)
         shares = traffic.shares_since(killed)
         screen.claim(
-            f"traffic goes on from what was last known: {_shown(shares)}",
+            f"Traffic continues using the cached instances: {_shown(shares)}",
             len(shares) == len(self._providers) and min(shares.values()) >= SHARE_MIN,
         )
         result = await self._registry.resolve(SERVICE)
         screen.claim(
-            f"an answer says how fresh it is: from {result.source}, {result.age:.1f} s old",
+            f"Lookups report their source and age: {result.source}, {result.age:.1f} s old",
             result.source == "cache" and len(result.records) == len(self._providers),
         )
         await self._restart_the_registry()
-        screen.measured("the registry away, under traffic", s_since(killed))
-        self._claim_no_failure("none while it was away", killed)
+        screen.measured("Registry downtime", s_since(killed))
+        self._claim_no_failure("while the registry was down", killed)
 
         after, found = await self._registry.status(), await self._instances()
         screen.claim(
-            f"nothing is lost: revision {before.revision} before, {after.revision} now, of the "
-            "same data set",
+            f"No data was lost (revision {before.revision} before the kill, {after.revision} now)",
             after.revision >= before.revision and after.cluster == before.cluster,
         )
-        screen.claim(f"the same {len(known)} instances, in the same lives", known == found)
-        screen.measured("instances lost by its death", f"{len(known - found)} of {len(known)}")
+        screen.claim("Both instances survived without a restart", known == found)
+        screen.measured(
+            "Instances lost when the registry was killed", f"{len(known - found)} of {len(known)}"
+        )
         screen.narrate(
-            f"looking on for longer than a lease ({LEASE_S:g} s): who had not come back goes"
+            f"Waiting longer than the {LEASE_S:g} s lease, which expires unless a provider has "
+            "reconnected"
         )
         looked = time.monotonic()
         await asyncio.sleep(LEASE_S + 0.5)
         screen.claim(
-            "both providers are attached again, by themselves",
+            "Both providers reconnected automatically and are still registered",
             known == await self._instances() and len(self._usable()) == len(known),
         )
-        self._claim_no_failure("none", looked)
+        self._claim_no_failure("after the restart", looked)
 
     async def _restart_the_registry(self) -> None:
         screen = self._screen
@@ -188,44 +195,44 @@ class _Scenario:
         self._registry_process = await self._processes.start_registry("--port", port)
         ready = ms_since(began)
         screen.narrate(
-            f"process {self._registry_process.process.pid}: the registry again, after {ready}"
+            f"The registry (pid {self._registry_process.process.pid}) restarted in {ready}"
         )
-        screen.measured("the registry restarted, its data recovered", ready)
+        screen.measured("Time to restart the registry and recover its data", ready)
         began = time.monotonic()
-        await until(lambda: self._service.source == "follower", "the consumer's watch")
-        await until_given(self._are_all_connected, "everybody to come back")
+        await until(lambda: self._service.source == "follower", "the consumer's watch to resume")
+        await until_given(self._are_all_connected, "all clients to reconnect")
         shown = ms_since(began)
-        screen.narrate(f"{shown} later everybody is connected again")
-        screen.measured("providers and consumer connected again after that", shown)
+        screen.narrate(f"All clients had reconnected {shown} later")
+        screen.measured("Time for all clients to reconnect", shown)
 
     async def _drain_a_provider(self) -> None:
         screen, traffic = self._screen, self._traffic
         leaving = self._providers[-1]
-        screen.act(f"4. {leaving.name} is drained, and stops")
+        screen.act(f"4. Drain and stop the provider {leaving.name}")
         began = time.monotonic()
         drained = await self._registry.drain(SERVICE, leaving.name)
         shown = ms_since(began)
         screen.claim(
-            f"drained within {shown}, confirmed by {drained.watchers - drained.unseen} of "
-            f"{drained.watchers} watchers: nobody picks it any more",
+            f"{drained.watchers - drained.unseen} of {drained.watchers} watchers confirmed the "
+            f"drain within {shown}",
             drained.unseen == 0 and drained.watchers > 0,
         )
-        screen.measured("a drain, confirmed by every watcher", shown)
+        screen.measured("Time until all watchers confirmed the drain", shown)
         done = time.monotonic()
         await until(
             lambda: all(s.ended < time.monotonic() - 0.1 for s in _of(traffic, leaving, began)),
-            "its last calls to end",
+            "the calls in flight to finish",
         )
         code = await self._processes.dismiss(leaving)
-        await until(lambda: leaving.name not in self._known(), "it to be deregistered")
+        await until(lambda: leaving.name not in self._known(), "the provider to be deregistered")
         await asyncio.sleep(WATCHED_S / 2)
         screen.claim(
-            "it was called no more after that, and ended by itself",
+            f"{leaving.name} received no calls after the drain and exited cleanly",
             code == 0 and not _of(traffic, leaving, done),
         )
-        self._claim_no_failure("none", began)
+        self._claim_no_failure("during the drain", began)
 
-    # What the claims are made of
+    # Helpers
 
     async def _add_provider(self, name: str) -> DemoProcess:
         began = time.monotonic()
@@ -234,8 +241,8 @@ class _Scenario:
         )
         self._providers.append(provider)
         self._screen.narrate(
-            f"process {provider.process.pid}: {name} serves at port {provider.ready['port']}, "
-            f"registered {ms_since(began)} after its start"
+            f"Provider {name} (pid {provider.process.pid}, port {provider.ready['port']}) started "
+            f"and registered in {ms_since(began)}"
         )
         return provider
 
@@ -246,7 +253,7 @@ class _Scenario:
         return {record.instance.id for record in self._service.records}
 
     async def _instances(self) -> set[tuple[str, int, int]]:
-        """Who is registered, in which life, and not in doubt; as the registry says."""
+        """Read the (id, port, incarnation) of each non-suspect instance from the registry."""
         result = await self._registry.resolve(SERVICE, health="any", consistency="linearizable")
         return {
             (r.instance.id, r.instance.port, r.instance.incarnation)
@@ -260,8 +267,8 @@ class _Scenario:
         except Unavailable:
             return False
 
-    def _claim_no_failure(self, words: str, began: float) -> None:
-        self._screen.claim_no_failure(self._traffic, words, began)
+    def _claim_no_failure(self, when: str, began: float) -> None:
+        self._screen.claim_no_failure(self._traffic, when, began)
 
 
 def _of(traffic: Traffic, provider: DemoProcess, began: float) -> list[Sample]:

@@ -1,4 +1,4 @@
-"""What is shown: on a terminal with the traffic moving below, in a pipe as plain lines."""
+"""Demo output: a live traffic display on a terminal, or plain lines in a pipe."""
 
 import asyncio
 import time
@@ -15,52 +15,56 @@ from rich.text import Text
 from waypost._cli.demo.traffic import Traffic
 
 SEEN: Final = "●"
-"""The mark in a table."""
+"""The table mark for a provider that a client can see."""
 WINDOW_S: Final = 1.0
+"""The period over which rates and shares are computed. The display calls it "the last second"."""
 _FRAME_S: Final = 0.1
+"""The refresh interval on a terminal. Ten frames per second look smooth and cost little CPU."""
 _LINE_S: Final = 1.0
+"""The interval between traffic lines in a pipe. It equals ``WINDOW_S``, so no call is skipped."""
 _BAR_CELLS: Final = 40
+"""The width of a 100% bar, which fits on an 80-column terminal with its labels."""
 
 
 class DemoScreen:
-    """What the demo prints, claims and measures."""
+    """The demo's output, including its check results and measurements."""
 
     def __init__(self) -> None:
         self._console = Console(highlight=False, soft_wrap=True)
         self._measured: list[tuple[str, str]] = []
         self.claims = 0
         self.broken: list[str] = []
-        """The claims that did not hold."""
+        """The descriptions of the failed checks."""
 
     def act(self, title: str) -> None:
-        """Begin a chapter."""
+        """Print the heading of a new step."""
         self._console.print()
         self._console.print(title, style="bold", markup=False)
 
     def narrate(self, text: str) -> None:
-        """Tell what happens."""
+        """Print a progress message."""
         self._console.print(f"  {text}", markup=False)
 
     def claim(self, text: str, holds: bool, why_not: str = "") -> None:
-        """Say that something is so; it has just been checked."""
+        """Print and record the result of a check. ``why_not`` is shown only if the check failed."""
         self.claims += 1
         if holds:
             self._console.print(f"  [green]ok[/]  {text}")
             return
         self.broken.append(f"{text} ({why_not})" if why_not else text)
-        self._console.print(f"  [bold red]NOT SO[/]  {self.broken[-1]}")
+        self._console.print(f"  [bold red]FAILED[/]  {self.broken[-1]}")
 
-    def claim_no_failure(self, traffic: Traffic, words: str, began: float) -> None:
-        """Say that no call since then failed."""
+    def claim_no_failure(self, traffic: Traffic, when: str, began: float) -> None:
+        """Check that calls were made since ``began`` and that none of them failed."""
         calls, failures = traffic.since(began), traffic.failures_since(began)
         self.claim(
-            f"failed calls: {words} ({len(calls)} made)",
+            f"No calls failed {when} ({len(calls)} calls)",
             bool(calls) and not failures,
-            f"{len(failures)} failed, the first with {failures[-1].error}" if failures else "",
+            f"{len(failures)} failed, starting with {failures[-1].error}" if failures else "",
         )
 
     def table(self, head: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        """Show how things stand."""
+        """Print a table."""
         table = Table(*head, box=box.SIMPLE_HEAD, header_style="bold", show_edge=False)
         for row in rows:
             table.add_row(*(Text(cell, "green" if cell == SEEN else "") for cell in row))
@@ -69,42 +73,44 @@ class DemoScreen:
         self._console.print()
 
     def measured(self, what: str, value: str) -> None:
-        """Note a number for the end."""
+        """Record a measurement for the final summary."""
         self._measured.append((what, value))
 
     async def show(self, traffic: Traffic, beside: Callable[[], str] = str) -> None:
-        """Show the traffic, and what there is to say ``beside`` it, until this is cancelled."""
+        """Display the traffic until canceled. ``beside`` returns extra text to show with it."""
         if not self._console.is_terminal:
             while True:
                 await asyncio.sleep(_LINE_S)
-                self.narrate(f"traffic: {_format_traffic(traffic)}  {beside()}".rstrip())
+                self.narrate(f"Traffic: {_format_traffic(traffic)}  {beside()}".rstrip())
         with Live(console=self._console, auto_refresh=False, transient=True) as live:
             while True:
                 live.update(_in_bars(traffic, beside()), refresh=True)
                 await asyncio.sleep(_FRAME_S)
 
     def end(self, seconds: float, then: str) -> None:
-        """Sum up, and say what comes ``then``."""
-        table = Table("Measured", "", box=box.SIMPLE_HEAD, header_style="bold", show_edge=False)
+        """Print the measurements and check results, followed by the text in ``then``."""
+        table = Table(
+            "Measurement", "Result", box=box.SIMPLE_HEAD, header_style="bold", show_edge=False
+        )
         for what, value in self._measured:
             table.add_row(Text(what), Text(value))
         self._console.print()
         self._console.print(table)
         self._console.print()
         for text in self.broken:
-            self._console.print(f"NOT SO: {text}", style="bold red", markup=False)
+            self._console.print(f"FAILED: {text}", style="bold red", markup=False)
         held = self.claims - len(self.broken)
-        self._console.print(f"{held} of {self.claims} claims held, in {seconds:.0f} s.")
+        self._console.print(f"{held} of {self.claims} checks passed in {seconds:.0f} s.")
         self._console.print(then, markup=False)
 
 
 def ms_since(began: float) -> str:
-    """How long ago that was."""
+    """Format the time elapsed since ``began`` in milliseconds."""
     return f"{(time.monotonic() - began) * 1000:.0f} ms"
 
 
 def s_since(began: float) -> str:
-    """How long ago that was."""
+    """Format the time elapsed since ``began`` in seconds."""
     return f"{time.monotonic() - began:.1f} s"
 
 

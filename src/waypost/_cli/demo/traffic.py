@@ -1,7 +1,7 @@
-"""The consumer: calls a service over HTTP, all the time, and remembers how each call went.
+"""The demo consumer, which calls a service over HTTP continuously and records each outcome.
 
-Nothing is repeated and nothing is hidden: a call that fails is counted as failed, although a real
-consumer would try it again on another instance.
+Failed calls are not retried, so every failure is visible. A real consumer would retry them on
+another instance.
 """
 
 import asyncio
@@ -17,23 +17,26 @@ from waypost._protocol.host_port import join_host_port
 from waypost.errors import WaypostError
 
 WORKERS: Final = 4
+"""The number of concurrent callers. Several, so that calls are in flight when a provider dies."""
 PAUSE_S: Final = 0.01
+"""The pause after each call. It limits the load to a few hundred calls per second."""
 CALL_S_MAX: Final = 2.0
+"""The call timeout. Far above the latency of a loopback call, even on a busy machine."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
-    """One call; times are those of ``time.monotonic``."""
+    """The outcome of one call. Times are ``time.monotonic`` values."""
 
     began: float
     ended: float
     instance: str
-    """Who was called; empty if nobody could be picked."""
+    """The id of the instance that was called, or empty if no instance was available."""
     error: str
-    """Why it failed; empty if it did not."""
+    """The error message, or empty if the call succeeded."""
 
 
 class Traffic:
-    """Some callers of one service."""
+    """A group of tasks that call one service concurrently."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -49,7 +52,7 @@ class Traffic:
         await asyncio.gather(*self._callers, return_exceptions=True)
 
     def since(self, began: float, until: float = float("inf")) -> list[Sample]:
-        """The calls that began in a span of time, and are over."""
+        """Return the completed calls that started between ``began`` and ``until``, newest first."""
         found: list[Sample] = []
         for sample in reversed(self._samples):
             if sample.ended < began:
@@ -59,21 +62,21 @@ class Traffic:
         return found
 
     def during(self, began: float, until: float) -> list[Sample]:
-        """The calls that were under way at any time within a span, and are over."""
+        """Return the completed calls that were in flight at any time during the interval."""
         return [s for s in self.since(began - CALL_S_MAX, until) if s.ended >= began]
 
     def failures_since(self, began: float) -> list[Sample]:
-        """Those of them that failed."""
+        """Return the failed calls that started after ``began``, newest first."""
         return [sample for sample in self.since(began) if sample.error]
 
     def shares_since(self, began: float) -> dict[str, float]:
-        """Which share of the calls each instance answered."""
+        """Return each instance's share of the successful calls since ``began``."""
         completed = Counter(s.instance for s in self.since(began) if not s.error)
         total = completed.total()
         return {name: completed[name] / total for name in sorted(completed)}
 
     async def _call_on(self) -> None:
-        # Each caller has a pool of its own, as separate processes would.
+        # Give each worker its own connection pool, as if it were a separate process.
         async with httpx2.AsyncClient(timeout=CALL_S_MAX) as http:
             while True:
                 self._samples.append(await self._call(http))
@@ -88,7 +91,7 @@ class Traffic:
                 response = await http.get(f"http://{join_host_port(instance.host, instance.port)}/")
                 response.raise_for_status()
                 if response.text != name:
-                    error = f"{name} was called, and {response.text} answered"
+                    error = f"Called {name}, but {response.text} responded."
         except (httpx2.HTTPError, WaypostError) as failure:
             error = f"{type(failure).__name__}: {failure}"
         return Sample(began, time.monotonic(), name, error)

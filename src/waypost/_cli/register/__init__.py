@@ -1,1 +1,1 @@
-"""The ``waypost register`` command."""
+"""The ``waypost register`` command and its process supervision."""

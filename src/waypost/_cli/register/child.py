@@ -1,11 +1,11 @@
-"""The program behind ``waypost register --``: it gets the signals, and its exit code is passed on.
+"""Control of the program that ``waypost register -- CMD`` runs.
 
-It has a process group of its own, so a Ctrl-C reaches it only when it is passed on, after the
-instance was drained.  A process group that is not in the terminal's foreground may not read from
-it (POSIX, job control): standard input is passed on only when it is not a terminal.
+The program runs in its own process group, so Ctrl-C reaches it only when the wrapper forwards the
+signal after draining the instance. Under POSIX job control, a background process group cannot read
+from the terminal, so the program inherits standard input only if it is not a terminal.
 
-Its parent is the keeper (``waypost._cli.register.supervisor``), which ends it should this process
-be killed.
+The program's parent is the supervisor (``waypost._cli.register.supervisor``), which terminates the
+program if the wrapper is killed.
 """
 
 import asyncio
@@ -22,13 +22,18 @@ from waypost._cli.register.supervisor import START, adopt_orphans, kill_children
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
 DESCENDANTS_S: Final = 30.0
-"""How long the processes that a program leaves behind may take to finish their own work."""
+"""How long the program's remaining child processes may take to finish their work after it exits.
+
+This matches the default termination grace period of Kubernetes.
+"""
 _PROBE_EVERY_S: Final = 0.05
+"""How often to probe the program's port. Short, because it delays the registration."""
 _PROBE_TIMEOUT_S: Final = 0.5
+"""The connect timeout of one probe. The port is normally local and responds immediately."""
 
 
 class Program:
-    """One running program."""
+    """A running program, controlled through the socket to its supervisor."""
 
     def __init__(
         self,
@@ -41,26 +46,31 @@ class Program:
         self._goes_on = goes_on
         self._stop_signals = 0
         self.ended = asyncio.create_task(self._follow())
-        """Done when it has ended; its result is the exit status, or minus a signal."""
+        """A task that completes when the program exits.
+
+        Its result is the exit status, or the negated signal number if a signal killed the program.
+        """
 
     @property
     def exit_code(self) -> int:
-        """As a shell reports it: its own, or 128 plus the number of the signal that ended it."""
+        """The exit code as a shell reports it, which is 128 + N for a program killed by signal N."""
         status = self.ended.result()
         return 128 - status if status < 0 else status
 
     def send(self, number: int) -> None:
-        """Send a signal to the program alone, which passes it on to its workers."""
+        """Send a signal to the main process only, which is responsible for its own workers."""
         if not self._writer.is_closing():
             self._writer.write(bytes([number]))
 
     def pass_signals_on(self, but: Container[int]) -> None:
-        """From now on, pass on the signals that this process receives, ``but`` for some."""
+        """Start forwarding this process's signals to the program, except for those in ``but``."""
         loop = asyncio.get_running_loop()
         own_signals = {
-            *(signal.SIGKILL, signal.SIGSTOP),  # cannot be caught
-            *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),  # about this process
-            *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),  # this process crashed
+            *(signal.SIGKILL, signal.SIGSTOP),  # These cannot be caught.
+            # These concern only the wrapper.
+            *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),
+            # These indicate a crash of the wrapper.
+            *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),
             *(signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP),
         }
         for number in signal.valid_signals() - own_signals:
@@ -68,16 +78,16 @@ class Program:
                 loop.add_signal_handler(number, self._pass_on, number)
 
     def end(self, number: int) -> None:
-        """Tell it to end, by this signal."""
+        """Request that the program stop, using the given signal."""
         self._stop_signals = number
         self.send(number)
 
     def kill(self) -> None:
-        """End it, and all that it started, at once."""
+        """Kill the program and all of its descendants."""
         self.end(signal.SIGKILL)
 
     async def close(self) -> None:
-        """After its end: tell the processes that it left behind to end, and wait for them."""
+        """Terminate any processes that outlived the program, and wait for them to exit."""
         with contextlib.suppress(OSError):
             self._writer.write_eof()
             await self._reader.read()
@@ -86,17 +96,19 @@ class Program:
 
     def _pass_on(self, number: int) -> None:
         self.send(number)
-        if number == signal.SIGTSTP:  # Ctrl-Z stops the whole job, and the shell continues it
+        # Ctrl-Z must suspend the wrapper too, so that the shell can resume the job.
+        if number == signal.SIGTSTP:
             os.kill(os.getpid(), signal.SIGSTOP)
 
     async def _follow(self) -> int:
         ended = await self._reader.readline()
-        if not ended:  # somebody killed the keeper
+        if not ended:  # The supervisor was killed.
             kill_children()
             return -signal.SIGKILL
         status, are_others_left = map(int, ended.split()[1:])
         if are_others_left and self._stop_signals:
-            self.send(self._stop_signals)  # a shell that ends tells nobody
+            # A shell exits without forwarding the signal to its children.
+            self.send(self._stop_signals)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DESCENDANTS_S):
                     await self._reader.read()
@@ -108,12 +120,18 @@ class Program:
 async def start_program(
     supervisor: socket.socket, goes_on: Callable[[], Awaitable[bool]]
 ) -> Program:
-    """Have a keeper start its program.  Raises ``OSError`` if it cannot be run.
+    """Start the program through its supervisor.
 
-    When the program has exited with 0 and left processes behind, ``goes_on`` says whether they now
-    serve in its place: it went into the background, or another process replaced it.
+    Args:
+        supervisor: The socket returned by ``fork_supervisor``.
+        goes_on: Called if the program exits with status 0 but leaves processes running. It returns
+            True if those processes now serve in its place, as they do when a program daemonizes.
+
+    Raises:
+        OSError: The program cannot be run.
     """
-    adopt_orphans()  # of the keeper, should it be killed; process 1 of a container has them anyway
+    # Adopt the supervisor's children if it is killed. PID 1 in a container does that anyway.
+    adopt_orphans()
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
     reader, writer = await asyncio.open_connection(sock=supervisor)
     writer.write(bytes([START]))
@@ -127,26 +145,27 @@ async def start_program(
 
 
 def _ignore_supervisor() -> None:
-    """Handle its end no more: Python warns of a signal that comes while a loop is being closed."""
+    """Remove the SIGCHLD handler, as Python warns if a signal arrives while the loop closes."""
     asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 
 
 def _reap() -> None:
-    """Reap every child that has ended: an adopted orphan, or the keeper."""
+    """Reap all exited children, which are the supervisor and any adopted orphans."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
 
 
 async def serves(host: str, port: int, within_s: float | None) -> bool:
-    """Wait until a program accepts connections there; returns whether one did in time, if any.
+    """Wait until a program accepts connections on the address. Return False on timeout.
 
-    A connection that the system has accepted is not enough: a server that listens before it has
-    loaded its application (gunicorn) would let callers wait.
+    A completed TCP handshake is not enough. Servers such as gunicorn listen before they have loaded
+    the application, and clients would wait in the accept queue. If ``within_s`` is None, there is
+    no timeout.
     """
     try:
         async with asyncio.timeout(within_s):
-            while not await _accepts(host, port):  # noqa: ASYNC110  (there is no event)
+            while not await _accepts(host, port):  # noqa: ASYNC110  (there is no event to wait for)
                 await asyncio.sleep(_PROBE_EVERY_S)
     except TimeoutError:
         return False
@@ -154,7 +173,7 @@ async def serves(host: str, port: int, within_s: float | None) -> bool:
 
 
 async def is_here(host: str) -> bool:
-    """Whether that is an address of this machine."""
+    """Return True if ``host`` is an address of this machine."""
     loop = asyncio.get_running_loop()
     try:
         transport, _ = await loop.create_datagram_endpoint(
@@ -173,7 +192,7 @@ async def _accepts(host: str, port: int) -> bool:
     except (OSError, TimeoutError):
         return takes_datagrams(port)
     try:
-        while count_waiting(port):  # noqa: ASYNC110  (nor here)
+        while count_waiting(port):  # noqa: ASYNC110  (there is no event to wait for)
             await asyncio.sleep(_PROBE_EVERY_S)
     finally:
         writer.close()

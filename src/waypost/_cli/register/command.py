@@ -1,13 +1,13 @@
-"""``waypost register NAME --port P``: keep an instance registered for as long as this runs.
+"""The ``waypost register`` command, which keeps an instance registered while it runs.
 
-With a program behind ``--`` it stands in for that program: starts it, registers it once it
-accepts connections, and on SIGTERM or SIGINT first drains it (so that nobody picks it any more),
-then passes the signal on, and exits as the program does.  A second signal does not wait.  All other
-signals are passed on at once: to many servers SIGHUP says "reload", and to a JVM SIGQUIT "show your
-threads".
+With a program after ``--``, the command acts as a wrapper. It starts the program and registers the
+instance once the port accepts connections. On SIGTERM or SIGINT, it drains the instance, forwards
+the signal, and exits with the program's exit code. A second signal skips the drain. All other
+signals are forwarded immediately, because programs give them their own meanings. For example, many
+servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
 
-The program comes first: it is started although no registry answers (its registration follows
-when one does), and it is left running when the registration is lost to a newer one.
+Registry problems never stop the program. It starts even if the registry is unreachable and is
+registered later. It also keeps running if a newer registration takes over its id.
 """
 
 import asyncio
@@ -34,8 +34,11 @@ from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 WAIT_FOR_PORT_S: Final = 10.0
+"""How long to wait for the program's port before warning. Most servers start faster."""
 RETRY_S: Final = 1.0
+"""The delay between registration attempts. Short, as the program gets no traffic until then."""
 PROBE_S: Final = 1.0
+"""The timeout for probing the registry or the port. Short, because the probe delays shutdown."""
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _T = TypeVar("_T")
 
@@ -44,34 +47,42 @@ def _json_file(path: str) -> dict[str, Any]:
     try:
         return msgspec.json.decode(Path(path).read_bytes(), type=dict[str, Any])
     except (OSError, msgspec.DecodeError) as error:
-        raise click.BadParameter(f"{error}: give a file with one JSON object") from None
+        raise click.BadParameter(
+            f"Cannot read the file ({error}). It must contain a single JSON object."
+        ) from None
 
 
-@click.command(short_help="Register an instance, or a program.")
+@click.command(short_help="Register an instance, optionally running its program.")
 @click.argument("name")
-@click.option("--port", type=int, required=True, help="What the service listens on.")
+@click.option("--port", type=int, required=True, help="The port that the service listens on.")
 @click.option(
     "--host",
-    help="What consumers connect to; by default this machine's address as the registry sees it.",
+    help="The host that consumers connect to. [default: this machine's address as seen by the "
+    "registry]",
 )
-@click.option("--id", help="By default one is made up.")
-@click.option("--weight", type=float, help="Share of the traffic relative to its siblings.")
-@click.option("--tag", "tags", multiple=True, help="What consumers filter by; repeatable.")
+@click.option("--id", help="The instance id. [default: generated]")
+@click.option(
+    "--weight", type=float, help="The instance's share of traffic relative to other instances."
+)
+@click.option(
+    "--tag", "tags", multiple=True, help="A tag that consumers can filter by. Can be repeated."
+)
 @click.option(
     "--meta",
     type=pair,
     metavar="KEY=VALUE",
     multiple=True,
-    help="Whatever else they should know; repeatable.",
+    help="A metadata entry. Can be repeated.",
 )
-@click.option("--zone", default="", help="Where it runs.")
-@click.option("--version", default="", help="Which version of the service it is.")
+@click.option("--zone", default="", help="The zone that the instance runs in.")
+@click.option("--version", default="", help="The version of the service.")
 @click.option(
     "--ttl",
     type=duration,
     default="10s",
     show_default=True,
-    help="The lease: how long silence is tolerated.  0 registers it for good, and returns.",
+    help="How long the registration lasts without a heartbeat. Use 0 to register permanently "
+    "and exit.",
 )
 @click.option(
     "--drain",
@@ -79,7 +90,7 @@ def _json_file(path: str) -> dict[str, Any]:
     type=duration,
     default="10s",
     show_default=True,
-    help="How long to wait, before it ends, for consumers to notice.",
+    help="On shutdown, how long to wait for consumers to confirm the drain.",
 )
 @click.option(
     "--linger",
@@ -87,44 +98,55 @@ def _json_file(path: str) -> dict[str, Any]:
     type=duration,
     default="500ms",
     show_default=True,
-    help="How long the program goes on after that: for calls that are on their way, and for "
-    "callers that ask only now and then (see docs/operations.md).",
+    help="How long the program keeps running after the drain, to serve requests in flight and "
+    "clients that poll (see docs/operations.md).",
 )
 @click.option(
     "--stop-signal",
     type=Word(STOP_SIGNALS, case_sensitive=False),
     metavar="SIGNAL",
-    help="What the program takes as 'finish your work and end', if not SIGTERM: QUIT for nginx and "
-    "php-fpm, WINCH for Apache.",
+    help="The signal that stops the program gracefully, if not TERM. Use QUIT for nginx and "
+    "php-fpm, or WINCH for Apache.",
 )
 @click.option(
     "--check",
     "checks",
     multiple=True,
     metavar="KIND[=TARGET]",
-    help="Have the registry look for itself: http=/PATH, mcp=/PATH, tcp, grpc or grpc=SERVICE "
-    "of this instance; :PORT and a whole URL or host:port are taken too; repeatable.",
+    help="Add a health check: http=/PATH, mcp=/PATH, tcp, grpc or grpc=SERVICE. To check "
+    "another address, use :PORT, HOST:PORT or a full URL as the target. Can be repeated.",
 )
 @click.option(
     "--check-interval",
     type=duration,
     default="10s",
     show_default=True,
-    help="How often the registry looks.",
+    help="The time between health checks.",
 )
 @click.option(
     "--check-timeout",
     type=duration,
     default="0",
-    help="How long a check may take; by default 10s, or the interval if that is shorter.",
+    help="The timeout of each health check. [default: 10s, or the interval if shorter]",
 )
-@click.option("--mcp", type=_json_file, metavar="FILE", help="Its server.json, if it speaks MCP.")
-@click.option("--a2a", type=_json_file, metavar="FILE", help="Its card, if it is an A2A agent.")
+@click.option(
+    "--mcp",
+    type=_json_file,
+    metavar="FILE",
+    help="The server.json file, if the instance is an MCP server.",
+)
+@click.option(
+    "--a2a",
+    type=_json_file,
+    metavar="FILE",
+    help="The agent card, if the instance is an A2A agent.",
+)
 @click.option(
     "--load-from",
     metavar="PATH",
     default="",
-    help="The metrics of vLLM or SGLang, such as /metrics: a long queue then gets fewer calls.",
+    help="The path of the vLLM or SGLang metrics, such as /metrics. Instances with long "
+    "queues then receive less traffic.",
 )
 @address_option
 @json_option
@@ -142,16 +164,18 @@ def register(
     command: tuple[str, ...],
     **details: Any,
 ) -> int | None:
-    """Register an instance, and keep it registered while this runs.
+    """Register an instance of the service NAME for as long as this command runs.
 
-    Behind -- comes a program to run and stand in for: it is registered once its port accepts
-    connections, drained before it is told to stop, and gone from the registry when it dies.  It
-    gets the signals that this command gets, and ends when this command is killed.
+    If you specify a program after --, this command runs it. The instance is registered once its
+    port accepts connections, drained before the program is stopped, and deregistered when the
+    program exits. Signals are forwarded to the program, and the program is terminated if this
+    command is killed.
 
     \b
-    Exit codes: 0 stopped and deregistered, 3 no registry answers, 4 refused,
-    or another instance took the id over; with a program: the program's, or
-    128 + the signal that ended it, 126 or 127 if it cannot be run.
+    Exit codes: 0 stopped and deregistered, 3 registry unavailable,
+    4 request rejected or id taken over by another instance.
+    With a program: its exit code, 128 + N if it was killed by signal N,
+    or 126 or 127 if it cannot be run.
     """
     if command and not hasattr(os, "fork"):
         raise click.UsageError(
@@ -170,12 +194,12 @@ def register(
 def _checks(
     texts: Sequence[str], interval: float, timeout: float, port: int
 ) -> list[waypost.Check] | None:
-    """Read what was written behind ``--check``; None if it was not given."""
+    """Parse and validate the ``--check`` values. Return None if there are none."""
     if not texts:
         return None
     checks = [_check(text, interval, timeout) for text in texts]
     try:
-        complete_checks(checks, "127.0.0.1", port)  # for what it raises
+        complete_checks(checks, "127.0.0.1", port)  # Called only for validation.
     except Invalid as error:
         is_time = error.field in ("check.interval", "check.timeout")
         option = f"--{error.field.replace('.', '-')}" if is_time else "--check"
@@ -187,8 +211,8 @@ def _check(text: str, interval: float, timeout: float) -> waypost.Check:
     kind, equals, target = text.partition("=")
     if kind not in ("http", "tcp", "grpc", "mcp") or (equals and not target):
         raise click.BadParameter(
-            f"{text!r} is not a check: write http=/PATH, tcp or grpc=SERVICE, such as "
-            "--check http=/health",
+            f"{text!r} is not a valid health check. Use http=/PATH, tcp or grpc=SERVICE, as in "
+            "--check http=/health.",
             param_hint="--check",
         )
     if kind == "http":
@@ -202,12 +226,15 @@ def _check(text: str, interval: float, timeout: float) -> waypost.Check:
 
 
 class _Provider:
-    """One run of the command."""
+    """The state of one ``waypost register`` run."""
 
     def __init__(
         self, name: str, details: dict[str, Any], *, drain_s: float, is_json: bool
     ) -> None:
-        """``details`` are what ``Registry.register`` takes, and ``load_from``."""
+        """Store the settings.
+
+        ``details`` has the ``Registry.register`` arguments and ``load_from``.
+        """
         self._load_from: str = details.pop("load_from")
         self._name = name
         self._details = details
@@ -221,12 +248,12 @@ class _Provider:
         self._has_served = False
         self._linger_s = 0.0
         self._stop_signal = 0
-        """The signal that ends the program; 0 for the one that this process received."""
+        """The signal used to stop the program, or 0 to forward the signal that was received."""
 
     def wrap(
         self, command: tuple[str, ...], server: str, stop_signal: str | None, linger_s: float
     ) -> None:
-        """Have a program to run; to be called before there is an event loop."""
+        """Fork the supervisor for a program. This must be called before the event loop starts."""
         self._command = command
         self._supervisor = fork_supervisor(
             command, {"WAYPOST": server, "WAYPOST_SERVICE": self._name}
@@ -237,25 +264,29 @@ class _Provider:
             self._stop_signal = signal.Signals[f"SIG{stop_signal}"]
 
     async def run(self, server: str) -> int:
-        """Run until it is over; returns the exit code."""
+        """Run until the command is stopped or the program exits, and return the exit code."""
         ends = {signal.SIGTERM, signal.SIGINT, self._stop_signal or signal.SIGTERM}
         if self._supervisor is None and hasattr(signal, "SIGHUP"):
             ends.add(signal.SIGHUP)
         for number in ends:
             _queue_signal(number, self._signals)
         async with waypost.connect(server) as registry:
-            # Nothing awaits this: what is out of bounds is raised before anything is started.
+            # The result is deliberately not awaited. The call only validates the arguments, so that
+            # invalid ones raise before the program starts.
             registry.register(self._name, **self._details)
             if self._supervisor is None:
                 return await self._run(registry)
             try:
                 self._program = await child.start_program(self._supervisor, self._is_replaced)
             except FileNotFoundError:
-                warn(f"cannot run {self._command[0]!r}: no such command: check its name and $PATH")
+                warn(
+                    f"Cannot run {self._command[0]!r} (command not found). Check the name and "
+                    "$PATH."
+                )
                 return child.NOT_FOUND
             except OSError as error:
                 reason = (error.strerror or str(error)).lower()
-                warn(f"cannot run {self._command[0]!r}: {reason}")
+                warn(f"Cannot run {self._command[0]!r} ({reason}).")
                 return child.NOT_EXECUTABLE
             self._program.pass_signals_on(but=ends)
             try:
@@ -264,7 +295,7 @@ class _Provider:
                 await self._program.close()
 
     async def _is_replaced(self) -> bool:
-        """Whether a process that the program left behind serves in its place."""
+        """Return True if the port still accepts connections after the main process has exited."""
         return await child.serves(*self._address, PROBE_S if self._has_served else WAIT_FOR_PORT_S)
 
     async def _run(self, registry: waypost.Registry) -> int:
@@ -284,21 +315,21 @@ class _Provider:
                 await self._wind_down(registry, signalled.result())
                 break
             if self._program is None:
-                return task.result()  # permanently registered, or refused
+                return task.result()  # The registration is permanent or has failed.
             if (error := task.exception()) is not None:
                 if not isinstance(error, WaypostError):
                     raise error
-                warn(f"the program goes on, and is registered no more: {error}")
+                warn(f"The program is still running but is no longer registered. {error}")
                 self._registration = None
         signalled.cancel()
         await _cancelled(task)
         if self._registration is not None:
             await self._registration.leave()
-            self._report("deregistered", "Deregistered")
+            self._report("deregistered", "Deregistered.")
         return exits.OK if self._program is None else self._program.exit_code
 
     async def _live(self, registry: waypost.Registry) -> int:
-        """Register, and wait until the registration has ended."""
+        """Register the instance and wait until the registration ends."""
         if self._program is not None:
             await self._wait_for_port()
         registration = self._registration = await self._register(registry)
@@ -307,16 +338,16 @@ class _Provider:
         is_permanent = self._details["ttl"] == 0
         self._report(
             "registered",
-            f"Registered {instance.service}/{instance.id} "
-            f"at {join_host_port(instance.host, instance.port)}, "
+            f"Registered {instance.service}/{instance.id} at "
+            f"{join_host_port(instance.host, instance.port)} "
             + (
-                "for good: only a deregistration removes it."
+                "permanently. Use 'waypost deregister' to remove it."
                 if is_permanent
-                else "while this runs."
+                else "until this command exits."
             ),
         )
         if is_permanent and self._program is None:
-            self._registration = None  # it is meant to stay
+            self._registration = None  # Prevent the deregistration on exit.
             return exits.OK
         reporting = asyncio.create_task(self._report_load(registry, instance))
         try:
@@ -342,12 +373,18 @@ class _Provider:
         if self._has_served:
             return
         address = join_host_port(host, port)
-        problem = f"nothing accepts connections at {address} after {WAIT_FOR_PORT_S:g} s"
+        problem = f"Nothing is accepting connections at {address} after {WAIT_FOR_PORT_S:g} s."
         if await child.is_here(host):
-            warn(f"{problem}: it is registered once something does; does the program listen there?")
+            warn(
+                f"{problem} The instance will be registered once the port is open. Check that "
+                "the program listens on that address."
+            )
             self._has_served = await child.serves(host, port, None)
         else:
-            warn(f"{problem}, as seen from here: registering it anyway; do callers reach it?")
+            warn(
+                f"{problem} The address is not local, so the instance is registered anyway. "
+                "Check that consumers can reach it."
+            )
 
     async def _register(self, registry: waypost.Registry) -> waypost.Registration:
         has_warned = False
@@ -358,12 +395,12 @@ class _Provider:
                 if self._program is None:
                     raise
                 if not has_warned:
-                    warn(f"not registered yet, and trying on: {error}")
+                    warn(f"Registration failed and will be retried. {error}")
                     has_warned = True
             await asyncio.sleep(RETRY_S)
 
     async def _wind_down(self, registry: waypost.Registry, number: int) -> None:
-        """Drain, tell the program to end, and wait until it has; a second signal does not wait."""
+        """Drain the instance, stop the program and wait for it. Each further signal skips a wait."""
         second = asyncio.create_task(self._signals.get())
         if self._registration is not None:
             draining = asyncio.create_task(self._drain(registry, self._registration))
@@ -386,18 +423,18 @@ class _Provider:
                 await registry.status()
             drained = await registration.drain(self._drain_s)
         except WaypostError as error:
-            warn(f"not drained: {error}")
+            warn(f"The instance was not drained. {error}")
             return
         except TimeoutError:
-            warn("not drained: the registry does not answer")
+            warn("The instance was not drained because the registry is not responding.")
             return
         seen = drained.watchers - drained.unseen
-        self._report("drained", f"Drained: seen by {seen} of {drained.watchers} watchers")
+        self._report("drained", f"Drained, confirmed by {seen} of {drained.watchers} watchers.")
         if self._program is not None:
             await asyncio.sleep(self._linger_s)
 
     def _report(self, event: str, text: str) -> None:
-        """Print what happened; that nobody reads it ends no registration."""
+        """Print an event. Write errors are ignored, so a closed pipe does not end the registration."""
         assert self._registration is not None
         with contextlib.suppress(OSError):
             if self._is_json:
@@ -422,7 +459,7 @@ def _queue_signal(number: int, queue: asyncio.Queue[int]) -> None:
 
 
 async def _cancelled(task: "asyncio.Task[_T]") -> None:
-    """End a task, whatever it was doing; what it failed with has been dealt with."""
+    """Cancel a task and wait for it, discarding any exception that it raised."""
     task.cancel()
     await asyncio.wait([task])
     if not task.cancelled():

@@ -1,18 +1,18 @@
-"""The process between ``waypost register`` and its program: it ends what a killed wrapper cannot.
+"""The supervisor process, which stops the program if ``waypost register`` is killed.
 
-    waypost register ── keeper ── program ── whatever the program starts
+    waypost register (the wrapper) ── supervisor ── program ── the program's descendants
 
-A wrapper that is killed cannot end its program.  So it forks a keeper, which is the program's
-parent: the keeper passes signals on, reports how the program ended, and ends it, with all that it
-started, when the wrapper's side of their channel closes for whatever reason.
+A killed wrapper cannot clean up, so the wrapper forks a supervisor to be the program's parent. The
+supervisor forwards signals and reports the program's exit status. When the wrapper's end of their
+socket closes for any reason, the supervisor terminates the program and its descendants.
 
-On Linux the keeper adopts every descendant that loses its parent (PR_SET_CHILD_SUBREAPER in
-prctl(2)): so it also holds programs that go into the background or replace themselves, and nothing
-stays behind.  On other systems it only reaches the program's process group.
+On Linux, the supervisor adopts orphaned descendants (PR_SET_CHILD_SUBREAPER in prctl(2)), so it
+also tracks programs that daemonize or replace themselves. On other systems, it can only signal the
+program's process group.
 
-The wrapper writes bytes: 0 starts the program, any other one is the number of a signal for it.  The
-keeper writes lines: ``failed ERRNO``, or ``started`` and later ``ended STATUS LEFT`` (LEFT is 1 if
-something that the program started goes on).  It closes the channel when nothing is left.
+The wrapper sends single bytes. A 0 starts the program, and any other value is a signal to forward.
+The supervisor sends lines: either ``failed ERRNO``, or ``started`` and later ``ended STATUS LEFT``,
+where LEFT is 1 if descendants are still running. It closes the socket when all of them have exited.
 """
 
 import contextlib
@@ -30,19 +30,23 @@ from typing import Final, NoReturn
 
 START: Final = 0
 END_S_MAX: Final = 5.0
-"""How long the program may take to end once the wrapper is gone; then it is killed."""
+"""The time between SIGTERM and SIGKILL after the wrapper is gone.
+
+Short, because the instance is no longer registered and a restarted program needs the port.
+"""
 _SET_DEATH_SIGNAL: Final = 1
 _SET_NAME: Final = 15
 _SET_SUBREAPER: Final = 36
 
 
 def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.socket:
-    """Fork the keeper of a program that is not started yet; returns the wrapper's side.
+    """Fork a supervisor and return the wrapper's end of the socket. The program is not started yet.
 
-    To be called while this process has no other thread.
+    This must be called while the process has only one thread.
     """
     ours, theirs = socket.socketpair()
-    # The keeper acts on the wrapper's bytes only, not on Ctrl-C or on 'pkill waypost'.
+    # Block all signals across the fork. The supervisor must act only on the wrapper's commands, not
+    # on Ctrl-C or 'pkill waypost'.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if os.fork() == 0:
         ours.close()
@@ -53,12 +57,12 @@ def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.so
 
 
 def adopt_orphans() -> None:
-    """Become the parent of every descendant whose parent ends, where the system can do that."""
+    """Make this process the parent of its orphaned descendants, if the system supports that."""
     _prctl(_SET_SUBREAPER, 1)
 
 
 def kill_children() -> None:
-    """Kill all children of this process, and those that it adopts by that."""
+    """Kill all children of this process, including the orphans that it adopts as a result."""
     while children := _children():
         for pid in children:
             _send(os.kill, pid, signal.SIGKILL)
@@ -68,10 +72,10 @@ def kill_children() -> None:
 
 
 def _supervise(supervisor: "_Supervisor") -> NoReturn:
-    """Be the keeper, and end without what the wrapper would do at its end."""
+    """Run the supervisor, then exit without running the wrapper's exit handlers."""
     try:
         supervisor.run()
-    except BaseException:  # noqa: BLE001  (nothing may go on into the wrapper's code)
+    except BaseException:  # noqa: BLE001  (never unwind into the wrapper's code)
         traceback.print_exc()
     finally:
         os._exit(0)
@@ -85,7 +89,7 @@ class _Supervisor:
         env: Mapping[str, str],
         mask: set[int | signal.Signals],
     ) -> None:
-        """``mask`` are the signals that the program is to find blocked."""
+        """Store the settings. ``mask`` is the signal mask that the program starts with."""
         self._wrapper = wrapper
         self._has_wrapper = True
         self._command = command
@@ -96,7 +100,7 @@ class _Supervisor:
         self._kill_at: float | None = None
 
     def run(self) -> None:
-        """Keep the program until nothing of it is left."""
+        """Supervise the program until it and all of its descendants have exited."""
         adopt_orphans()
         _prctl(_SET_NAME, b"waypost-superv")
         woken, waking = socket.socketpair()
@@ -115,7 +119,7 @@ class _Supervisor:
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
                 self._send_to_all(
                     signal.SIGKILL
-                )  # and again to those that are adopted when these have ended
+                )  # Repeat on every iteration, because each kill can produce new orphans.
             is_over = not self._reap() and not (self._has_wrapper and self._program is None)
         if sys.platform != "linux" and self._program is not None:
             _send(os.killpg, self._program.pid, signal.SIGTERM)
@@ -142,7 +146,8 @@ class _Supervisor:
         if not received:
             self._has_wrapper = False
             self._send(signal.SIGTERM)
-            self._send(signal.SIGCONT)  # a stopped process receives nothing else
+            # A stopped process cannot handle SIGTERM until it is resumed.
+            self._send(signal.SIGCONT)
             self._kill_at = time.monotonic() + END_S_MAX
 
     def _start(self) -> None:
@@ -163,12 +168,12 @@ class _Supervisor:
         self._report("started")
 
     def _prepare(self) -> None:
-        """Done between fork and exec, in the program's process."""
-        _prctl(_SET_DEATH_SIGNAL, signal.SIGTERM)  # if the keeper itself is killed
+        """Set up the program's process between fork and exec."""
+        _prctl(_SET_DEATH_SIGNAL, signal.SIGTERM)  # Stop the program if the supervisor is killed.
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
 
     def _send(self, number: int) -> None:
-        """Send a signal to the program alone, which tells its workers; else to what it left."""
+        """Signal the program's main process, or its remaining descendants if it has exited."""
         if self._program is not None and self._is_running:
             _send(os.kill, self._program.pid, number)
         else:
@@ -181,7 +186,7 @@ class _Supervisor:
             _send(os.killpg, self._program.pid, number)
 
     def _reap(self) -> bool:
-        """Reap the children that have ended; returns whether any are left."""
+        """Reap exited children, and return True if any children are still running."""
         status = None
         are_any_left = True
         while are_any_left:
@@ -198,11 +203,12 @@ class _Supervisor:
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")
             if not self._has_wrapper:
-                self._send_to_all(signal.SIGTERM)  # a shell that ends does not pass it on
+                # A shell does not forward SIGTERM to its children.
+                self._send_to_all(signal.SIGTERM)
         return are_any_left
 
     def _report(self, line: str) -> None:
-        with contextlib.suppress(OSError):  # it has gone
+        with contextlib.suppress(OSError):  # The wrapper may have exited.
             self._wrapper.sendall(f"{line}\n".encode())
 
 
@@ -212,10 +218,10 @@ def _send(kill: Callable[[int, int], None], pid: int, number: int) -> None:
 
 
 def _children() -> list[int]:
-    """The children of this process, by Linux' proc(5)."""
+    """Return the pids of this process's children, read from Linux's /proc."""
     found: list[int] = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # it has ended meanwhile
+        with contextlib.suppress(OSError):  # The process may have exited in the meantime.
             _, parent, *_ = stat.read_bytes().rpartition(b")")[2].split()
             if int(parent) == os.getpid():
                 found.append(int(stat.parent.name))
@@ -223,7 +229,7 @@ def _children() -> list[int]:
 
 
 def _prctl(option: int, value: int | bytes) -> None:
-    """Call prctl(2); other systems have none."""
+    """Call prctl(2) on Linux, and do nothing on other systems."""
     with contextlib.suppress(ImportError, OSError, AttributeError):
         import ctypes
 

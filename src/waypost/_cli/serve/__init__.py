@@ -1,1 +1,1 @@
-"""The ``waypost serve`` command."""
+"""The ``waypost serve`` command and its options."""

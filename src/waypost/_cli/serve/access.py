@@ -1,8 +1,8 @@
-"""Who may use a registry that other machines can reach: what ``serve`` requires, and prints for it.
+"""Security requirements and startup hints for a node that other machines can reach.
 
-Such a registry is secured, unless ``--insecure`` opens it when it is new: its nodes prove who they
-are, and everybody else needs a token.  What is printed for others contains secrets, so it goes to a
-terminal alone, never into a journal.
+Such a node requires authentication from peers and clients, unless it is started with
+``--insecure``. The startup hints contain invites, which are secret, so they are printed only to a
+terminal and never to a log.
 """
 
 import shlex
@@ -31,19 +31,23 @@ from waypost.errors import WaypostError
 
 
 def read_join(text: str | None) -> tuple[tuple[str, ...], ConnectionString | None]:
-    """The addresses in ``--join``, and its invite if it has one."""
+    """Parse ``--join`` into the seed addresses and an optional invite."""
     if not text:
         return (), None
     found = parse_connection_string(text)
     if found.token and not (found.token.startswith(INVITE_PREFIX) and found.fingerprint):
         raise click.UsageError(
-            "--join takes addresses, or all that 'waypost cluster invite' printed"
+            "--join expects node addresses or the complete invite printed by 'waypost cluster "
+            "invite'."
         )
     return tuple(map(str, found.addresses)), found if found.token else None
 
 
 def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> bool:
-    """Whether this node may serve only a secured registry; raises ``UsageError`` if it cannot."""
+    """Return True if this node must require authentication.
+
+    Raise ``click.UsageError`` if authentication is required but the options do not allow for it.
+    """
     if options["insecure"] or is_loopback(host):
         return False
     data_dir = options["data_dir"]
@@ -51,35 +55,38 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
         return True
     if data_dir and has_cluster(data_dir):
         raise click.UsageError(
-            f"{data_dir} has a registry that is open to everybody, and other machines reach {host}:"
-            f" add --insecure {_AND_SO}; or start it as before, and run 'waypost secure' first"
+            f"The registry in {data_dir} does not require authentication, but {host} is reachable "
+            "from other machines. Start it as before and run 'waypost secure' first, or add "
+            f"--insecure {_AND_SO}."
         )
     if options["secret_file"] or is_invited:
         return True
     if not data_dir:
         needs = "--secret-file FILE" if options["etcd"] else "--data-dir DIR"
         raise click.UsageError(
-            f"other machines reach {host}, and a secured registry has to keep its secret: add "
-            f"{needs}, or --insecure {_AND_SO}"
+            f"{host} is reachable from other machines, so the registry needs a persistent cluster "
+            f"secret. Add {needs}, or add --insecure {_AND_SO}."
         )
     if options["members"]:
         raise click.UsageError(
-            "the machines of --cluster prove who they are by a secret: add --secret-file FILE, the "
-            f"same that 'waypost cluster secret > FILE' has made, or --insecure {_AND_SO}"
+            "The nodes in --cluster need a shared secret to authenticate each other. Create one "
+            "with 'waypost cluster secret > FILE' and add --secret-file FILE on every node, or "
+            f"add --insecure {_AND_SO}."
         )
     if options["seeds"]:
         raise click.UsageError(
-            "a node needs the cluster's secret to join it: give --join what 'waypost cluster "
-            "invite' prints, or add --secret-file FILE, or --insecure if that cluster is open"
+            "A node needs the cluster secret to join. Pass an invite from 'waypost cluster "
+            "invite' to --join, or add --secret-file FILE. If the cluster is open, add "
+            "--insecure."
         )
     return True
 
 
-_AND_SO = "to let everybody who reaches it read and change everything"
+_AND_SO = "to let any client read and change everything"
 
 
 async def connection_strings_for_others(server: Server, data_dir: str) -> str:
-    """What to type next, so that services and further nodes can use a secured registry."""
+    """Return example commands for adding services and nodes to a secured registry."""
     node, native = server.node, server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"
     if not data_dir:
@@ -87,11 +94,15 @@ async def connection_strings_for_others(server: Server, data_dir: str) -> str:
     else:
         way = "" if native.endswith(f":{NATIVE_PORT}") else where
     lines = [
-        "It asks everybody for a token.  To let a service in, on this machine:",
+        "Clients need a token. To create one for a service, run on this machine:",
         f"  waypost allow orders{way}",
     ]
     if invites := await _invites(node):
-        lines += ["", "To survive the loss of a machine, within an hour on two others:"]
+        lines += [
+            "",
+            "To tolerate a machine failure, run these commands on two other machines within "
+            "an hour:",
+        ]
         names = [name for name in "bcd" if name != node.name]
         lines += [
             f"  waypost serve --name {name}{where} --host ITS_ADDRESS --join '{invite}'"
@@ -101,7 +112,7 @@ async def connection_strings_for_others(server: Server, data_dir: str) -> str:
 
 
 async def _invites(node: Node) -> list[str]:
-    """Two invites, if the node is alone and others can join it."""
+    """Create two invites if this is a single node that others can join, or return an empty list."""
     is_alone = node.engine.status.members == (node.name,)
     if not (is_alone and node.peers is not None and node.fingerprint and node.settings.address):
         return []
@@ -109,6 +120,6 @@ async def _invites(node: Node) -> list[str]:
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]
     try:
         await write_for(node, OperatorPrincipal(node, protocol="terminal"), commands)
-    except WaypostError:  # its disk may be full, which is no reason to serve nobody
+    except WaypostError:  # The disk may be full. That must not prevent startup.
         return []
     return [connection_text(each, [node.settings.address], node.fingerprint) for each in invites]

@@ -1,12 +1,12 @@
-"""``waypost serve``: a registry in this process, in the foreground, until it is told to stop.
+"""The ``waypost serve`` command, which runs a registry node in the foreground.
 
-The first SIGTERM or SIGINT stops it gracefully: clients are told to move, the log is closed, and
-the exit code is 0.  The second ends it at once.  While it still reads its disk or waits for its
-cluster it has no clients, and the first signal ends it at once.  SIGHUP changes nothing: there is
-no file of settings to read again.
+The first SIGTERM or SIGINT starts a graceful shutdown. The node notifies its clients so that they
+can reconnect elsewhere, closes the log and exits with code 0. A second signal exits immediately.
+During startup there are no clients yet, so the first signal exits immediately. SIGHUP is ignored,
+because the configuration cannot be reloaded.
 
-A disk that fails also ends it at once, with exit code 70: after a failed write only a restart,
-which reads the disk again, can tell what is on it.
+A disk failure exits immediately with code 70. After a failed write, the disk contents are unknown
+until a restart reads them again.
 """
 
 import asyncio
@@ -49,23 +49,24 @@ from waypost.errors import WaypostError
 
 LOOPBACK: Final = "127.0.0.1"
 STOP_S_MAX: Final = 15.0
+"""The graceful shutdown timeout. It is below the 30 s after which Kubernetes sends SIGKILL."""
 
-# The data of a registry lives long and has no cycles, so a full collection finds nothing in it, and
-# takes longer the more there is: at a million instances it stops the event loop for seconds.  What
-# was recovered is frozen (no collection looks at it again); the young generations are collected in
-# larger batches, and the oldest, where cycles of closed connections may end up, rarely.
+# Registry data is long-lived and has no reference cycles, so full collections free nothing but get
+# slower as the catalog grows. With a million instances, they block the event loop for seconds. The
+# recovered data is therefore frozen, and the young generations are collected in larger batches. The
+# oldest generation, which can hold cycles from closed connections, is collected rarely.
 _GC_YOUNG: Final = 10_000
 _GC_MIDDLE: Final = 20
 _GC_OLD: Final = 1_000
 
 
 def _members(text: str) -> dict[str, str]:
-    """Read ``a=H:P,b=H:P``."""
+    """Parse ``a=HOST:PORT,b=HOST:PORT`` into addresses by member name."""
     members: dict[str, str] = {}
     for item in filter(None, text.split(",")):
         name, _, address = item.strip().partition("=")
         if name in members:
-            raise click.BadParameter(f"it names {name!r} twice")
+            raise click.BadParameter(f"Node {name!r} is listed twice.")
         members[name] = _address_text(address)
     return members
 
@@ -78,16 +79,18 @@ def _address_text(text: str) -> str:
 
 @configurable
 @click.command()
-@click.option("--name", default="local", metavar="NODE", help="The name of this node.")
+@click.option(
+    "--name", default="local", metavar="NODE", help="The name of this node in the cluster."
+)
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False),
     metavar="DIR",
-    help="Keep everything here: an acknowledged write survives any crash.",
+    help="Store data in this directory, so that acknowledged writes survive a crash.",
 )
-@click.option("--memory", is_flag=True, help="Keep everything in memory: the default.")
+@click.option("--memory", is_flag=True, help="Store data in memory only. This is the default.")
 @click.option(
-    "--host", default=LOOPBACK, show_default=True, help="The address to listen on, for all doors."
+    "--host", default=LOOPBACK, show_default=True, help="The address that all APIs listen on."
 )
 @click.option(
     "--port",
@@ -96,20 +99,20 @@ def _address_text(text: str) -> str:
     type=PORT,
     default=NATIVE_PORT,
     show_default=True,
-    help="The native protocol; 0 takes a free port.",
+    help="The port for the native protocol. Use 0 to pick a free port.",
 )
 @click.option(
     "--http-port",
     type=PORT,
     default=HTTP_PORT,
     show_default=True,
-    help="HTTP; 0 takes a free port.",
+    help="The port for HTTP. Use 0 to pick a free port.",
 )
 @click.option(
     "--insecure",
     is_flag=True,
-    help="Let everybody who reaches a new registry read and change everything.  A secured one "
-    "stays so.",
+    help="Let any client read and change everything, without authentication. Has no effect on "
+    "a registry that is already secured.",
 )
 @click.option(
     "--cluster",
@@ -117,51 +120,66 @@ def _address_text(text: str) -> str:
     type=_members,
     default="",
     metavar="A=H:P,B=H:P,C=H:P",
-    help="Found a cluster with these machines; --name says which of them this is.",
+    help="Bootstrap a new cluster with these members. --name must be one of them.",
 )
 @click.option(
     "--join",
     "seeds",
     metavar="INVITE|@FILE|H:P",
-    help="Join a cluster, by what 'waypost cluster invite' printed, or by the addresses of nodes.",
+    help="Join an existing cluster, using node addresses or an invite from 'waypost cluster "
+    "invite'.",
 )
 @click.option(
     "--secret-file",
     type=click.Path(exists=True, dir_okay=False),
     metavar="FILE",
-    help="Let the nodes prove who they are, by a secret that all of them have: see 'waypost "
-    "cluster secret'.",
+    help="The shared secret that nodes use to authenticate each other. Create it with "
+    "'waypost cluster secret'.",
 )
-@click.option("--learner", is_flag=True, help="With --join: follow, without a vote.")
+@click.option(
+    "--learner",
+    is_flag=True,
+    help="With --join, replicate the log without becoming a voting member.",
+)
 @click.option(
     "--engine",
     type=Word(["raft", "paxos"]),
     default="raft",
     show_default=True,
-    help="How the cluster that --cluster founds agrees.",
+    help="The consensus engine of a new cluster.",
 )
 @click.option(
     "--advertise",
     type=_address_text,
     default="",
     metavar="H:P",
-    help="Where the other nodes and the clients reach this one, if not where it listens.",
+    help="The address that other nodes and clients use to reach this node. [default: the "
+    "listen address]",
 )
 @click.option(
     "--backup-dir",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Save verified backups here, and thin out the older ones.",
+    help="Save verified backups to this directory periodically, and prune older ones.",
 )
-@click.option("--backup-every", type=duration, default="1h", show_default=True, help="How often.")
+@click.option(
+    "--backup-every",
+    type=duration,
+    default="1h",
+    show_default=True,
+    help="The time between backups.",
+)
 @with_options(*API_OPTIONS, *ETCD_OPTIONS, *SYNC_OPTIONS)
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="Start from a damaged log or a restored etcd, without what cannot be read.",
+    help="Start even if the log is corrupt or etcd was restored from a backup. Unreadable "
+    "data is discarded.",
 )
-@click.option("-v", "--verbose", count=True, help="Log more.")
-@click.option("-q", "--quiet", count=True, help="Log only what is wrong.")
+@click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
+@click.option(
+    "-q", "--quiet", count=True, help="Log only warnings and errors. Repeat to log only errors."
+)
 def serve(
     name: str,
     data_dir: str | None,
@@ -181,18 +199,18 @@ def serve(
     quiet: int,
     **others: Any,
 ) -> int:
-    """Run a registry.
+    """Run a registry node.
 
-    Without arguments: on this machine only, in memory, at 127.0.0.1:8300 (native),
-    127.0.0.1:8500 (HTTP) and 127.0.0.1:8600 (DNS).  When the output is not a terminal, it is one
-    line of JSON, once the registry is ready.
+    By default, the node stores its data in memory and listens on 127.0.0.1, on ports 8300 (native),
+    8500 (HTTP) and 8600 (DNS). If the output is not a terminal, the node prints one line of JSON
+    when it is ready.
 
     \b
-    Exit codes: 0 stopped, 64 wrong command line, 65 damaged data,
-    70 the disk failed or a bug was met, 71 the address cannot be listened on.
+    Exit codes: 0 stopped, 64 usage error, 65 corrupt data,
+    70 disk failure or internal error, 71 cannot listen on the address.
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
-    del others["backup_dir"], others["backup_every"]  # see _back_up
+    del others["backup_dir"], others["backup_every"]  # _back_up reads these from the context.
     click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     apis = api_arguments(**others)
@@ -217,7 +235,7 @@ def serve(
         accept_data_loss=accept_data_loss,
         secret_file=secret_file or "",
         must_be_secured=is_secured,
-        address=advertise,  # empty for where it turns out to listen
+        address=advertise,  # If this is empty, the node advertises its listen address.
         initial_cluster=members,
         seeds=to_join,
         invite=invite,
@@ -252,50 +270,56 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
 
 
 def _refuse_contradictions(options: dict[str, Any]) -> None:
-    """Refuse options that exclude each other, or that need another one."""
+    """Raise ``click.UsageError`` if options conflict or a required companion option is missing."""
     name, data_dir, members = options["name"], options["data_dir"], options["members"]
     is_of_cluster = members or options["seeds"]
     if options["backup_every"] < 1 or (is_given("backup_every") and not options["backup_dir"]):
-        raise click.UsageError("--backup-every takes 1s or more, and needs a --backup-dir")
+        raise click.UsageError("--backup-every requires --backup-dir and must be at least 1s.")
     if options["backup_dir"] and not (data_dir or options["etcd"]):
         raise click.UsageError(
-            "a registry in memory is empty at each start: add --data-dir to --backup-dir"
+            "--backup-dir requires persistent storage, because an in-memory registry is empty "
+            "after each restart. Add --data-dir."
         )
     if options["memory"] and data_dir:
-        raise click.UsageError("--memory and --data-dir exclude each other: leave one out")
+        raise click.UsageError("--memory and --data-dir are mutually exclusive.")
     if options["accept_data_loss"] and not data_dir and not options["etcd"]:
-        raise click.UsageError("--accept-data-loss is about a --data-dir: name it")
+        raise click.UsageError("--accept-data-loss requires --data-dir or --etcd.")
     if options["etcd"] and (data_dir or options["memory"] or is_of_cluster):
         raise click.UsageError(
-            "with --etcd everything is in etcd: leave out --data-dir, --memory, --cluster, --join"
+            "--etcd stores all data in etcd. Remove --data-dir, --memory, --cluster and --join."
         )
     if options["etcd"] and not is_given("name"):
-        raise click.UsageError("each node over etcd needs a name of its own: add --name")
+        raise click.UsageError("Each node that uses --etcd needs a unique name. Add --name.")
     if is_of_cluster and not data_dir:
-        raise click.UsageError("a member of a cluster keeps its promises on disk: add --data-dir")
+        raise click.UsageError("A cluster member must store its state on disk. Add --data-dir.")
     if options["secret_file"] and not (data_dir or options["etcd"]):
-        raise click.UsageError("a node keeps its keys on disk: add --data-dir to --secret-file")
+        raise click.UsageError(
+            "--secret-file requires a directory for the node's keys. Add --data-dir."
+        )
     if members and name not in members:
         raise click.UsageError(
-            f"--cluster does not name this node: --name is {name!r}, and it names "
-            f"{', '.join(members)}"
+            f"--cluster does not include this node, {name!r}. Set --name to one of "
+            f"{', '.join(members)}."
         )
     if members and options["seeds"]:
-        raise click.UsageError("--cluster founds a cluster, --join enters one: leave one out")
+        raise click.UsageError(
+            "--cluster and --join are mutually exclusive. Use --cluster to bootstrap a new "
+            "cluster, or --join to join an existing one."
+        )
 
 
 def _end_on_signals() -> None:
-    """End at once on a signal, also while the event loop is busy reading a large log.
+    """Install startup signal handlers that exit immediately, even during a long log replay.
 
-    What is on the disk survives any end, and nothing was answered yet.
+    This is safe because the on-disk state is crash-safe and no request has been served yet.
     """
 
     def end(number: int, frame: object) -> None:  # noqa: ARG001
-        write_now("waypost: stopped before it was ready")
+        write_now("waypost: Stopped during startup.")
         os._exit(exits.OK)
 
     def ignore(number: int, frame: object) -> None:  # noqa: ARG001
-        write_now("waypost: SIGHUP changes nothing: SIGTERM stops this registry")
+        write_now("waypost: Ignoring SIGHUP. Send SIGTERM to stop the node.")
 
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)
@@ -317,7 +341,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
         loop.add_signal_handler(number, stop, number)
     tune_gc()
     if is_insecure and server.node.catalog.mode != "open":
-        warn("--insecure is ignored: this registry is secured, and stays so")
+        warn("Ignoring --insecure because this registry is already secured.")
     await _print_ready(server, data_dir)
     tasks = [asyncio.create_task(_back_up(server))]
     for arguments in click.get_current_context().meta["syncs"]:
@@ -332,7 +356,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
         async with asyncio.timeout(STOP_S_MAX):
             await server.stop()
     except TimeoutError:
-        warn(f"not stopped within {STOP_S_MAX:g} s: ending at once")
+        warn(f"The shutdown did not finish within {STOP_S_MAX:g} s. Exiting immediately.")
         os._exit(1)
     return exits.OK
 
@@ -348,7 +372,10 @@ async def _back_up(server: Server) -> None:
 
 
 def _notify_systemd(state: str) -> None:
-    """See sd_notify(3).  A name that begins with @ is in the abstract namespace."""
+    """Send a state change to systemd, if it is listening (see sd_notify(3)).
+
+    A socket name that starts with @ is in the abstract namespace.
+    """
     if name := os.environ.get("NOTIFY_SOCKET"):
         with (
             contextlib.suppress(OSError),
@@ -360,7 +387,7 @@ def _notify_systemd(state: str) -> None:
 
 
 def tune_gc() -> None:
-    """Set the collector up for a process whose data lives long and has no cycles."""
+    """Configure the garbage collector for long-lived data without reference cycles."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(_GC_YOUNG, _GC_MIDDLE, _GC_OLD)
@@ -372,7 +399,8 @@ async def _print_ready(server: Server, data_dir: str) -> None:
     if not sys.stdout.isatty():
         ready = {
             "event": "ready",
-            **dict.fromkeys(("native", "http", "dns"), ""),  # Present even if disabled.
+            # These keys are present even if the API is disabled.
+            **dict.fromkeys(("native", "http", "dns"), ""),
             **addresses,
             "node": status.node,
             "engine": status.engine,
@@ -381,7 +409,7 @@ async def _print_ready(server: Server, data_dir: str) -> None:
             "data_dir": data_dir,
             "pid": os.getpid(),
         }
-        with contextlib.suppress(BrokenPipeError):  # nobody reads it
+        with contextlib.suppress(BrokenPipeError):  # The node keeps running if stdout is closed.
             print(json.dumps(ready), flush=True)
         return
     native = server.native_address
@@ -390,27 +418,27 @@ async def _print_ready(server: Server, data_dir: str) -> None:
     https = f", https://{addresses['https']}" if "https" in addresses else ""
     xds_addresses = " and ".join(filter(None, map(addresses.get, ("xds", "xds_tls"))))
     xds = xds_addresses and f", {xds_addresses} (xDS)"
-    nacos = f", {addresses['nacos']} (Nacos' gRPC)" if "nacos" in addresses else ""
+    nacos = f", {addresses['nacos']} (Nacos gRPC)" if "nacos" in addresses else ""
     keeps = (
-        f"on disk in {data_dir}: an acknowledged write survives a crash"
+        f"Data is stored on disk in {data_dir}. Acknowledged writes survive a crash."
         if status.durable
-        else "in memory: nothing survives a restart; --data-dir keeps it"
+        else "Data is stored in memory and is lost on restart. Use --data-dir to store it on disk."
     )
     print(
         f"Waypost is ready: {native} (native), http://{server.http_address}{https} (HTTP)"
         f"{dns}{xds}{nacos}\n"
         f"{keeps}\n"
         f"\n{await connection_strings_for_others(server, data_dir) if is_secured else _examples(native)}"
-        "\nCtrl-C stops it.",
+        "\nPress Ctrl-C to stop.",
         flush=True,
     )
 
 
 def _examples(native: str) -> str:
-    """What to type next at an open registry."""
+    """Return example commands for trying out an open registry."""
     server = "" if native == f"{LOOPBACK}:{NATIVE_PORT}" else f" --server {native}"
     return (
-        "In other terminals:\n"
+        "Try these commands in other terminals:\n"
         f"  waypost register web --port 8000{server} -- python3 -m http.server 8000\n"
         f"  waypost resolve web{server}\n"
         f"  waypost watch web{server}\n"
@@ -418,23 +446,25 @@ def _examples(native: str) -> str:
 
 
 def _reason(error: OSError, host: str, ports: dict[str, int | None]) -> str:
-    """One line on what the system refused, and what to do about it."""
+    """Format a startup error as one line, with a suggested fix if there is one."""
     reason = (error.strerror or str(error)).lower()
     if error.filename is not None:
-        return f"cannot use {error.filename}: {reason}: name another --data-dir"
+        return f"Cannot use {error.filename} ({reason}). Choose another --data-dir."
     if error.errno == errno.EADDRINUSE:
         for option, port in ports.items():
             if port and _is_taken(host, port, by_udp=option == "--dns-port"):
                 return (
-                    f"cannot listen on {join_host_port(host, port)}: it is taken by "
-                    f"{find_holder(port) or 'another process'}: stop that, or choose another with "
-                    f"{option} ({option} 0 takes a free one)"
+                    f"Cannot listen on {join_host_port(host, port)} because it is in use by "
+                    f"{find_holder(port) or 'another process'}. Stop that process, or choose "
+                    f"another port with {option} ({option} 0 picks a free port)."
                 )
     if error.errno == errno.EADDRNOTAVAIL:
-        return f"cannot listen on {host}: it is not an address of this machine"
+        return (
+            f"Cannot listen on {host} because it is not an address of this machine. Check --host."
+        )
     if error.errno == errno.EACCES:
-        return f"cannot listen on {host}: {reason}: ports below 1024 need privileges"
-    return f"cannot listen on {host}: {reason}"
+        return f"Cannot listen on {host} ({reason}). Ports below 1024 require elevated privileges."
+    return f"Cannot listen on {host} ({reason})."
 
 
 def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
@@ -444,17 +474,20 @@ def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
 
 
 def _die(error: BaseException) -> None:
-    """End this process at once, whatever else it is doing: the log cannot be relied on."""
-    if isinstance(error, WaypostError):  # not the disk, and it says what to do
-        write_now(f"waypost: the registry ends: {error}")
+    """Report a fatal error and exit immediately, because the log can no longer be trusted."""
+    if isinstance(error, WaypostError):  # The message already includes the fix.
+        write_now(f"waypost: The node is exiting. {error}")
         os._exit(exits.exit_code_of(error))
     if isinstance(error, OSError):
-        write_now(f"waypost: the registry ends: {error}: mend the disk, and start it again")
+        write_now(
+            f"waypost: The node is exiting after a disk failure ({error}). Fix the disk and "
+            "restart the node."
+        )
         os._exit(exits.DISK_FAILED)
     for line in "".join(traceback.format_exception(error)).splitlines():
         write_now(line)
     write_now(
-        "waypost: the registry ends, because it broke a rule of its own: start it again, it goes "
-        "on from what is on its disk; this is a bug: report it with the lines above"
+        "waypost: The node is exiting after an internal error. Restart it to recover from the "
+        "data on disk. This is a bug, so please report it with the traceback above."
     )
     os._exit(exits.BROKEN)

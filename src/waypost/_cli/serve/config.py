@@ -1,7 +1,8 @@
-"""Every option of ``waypost serve`` can also stand in ``waypost.toml``, or in ``WAYPOST_SERVE_*``.
+"""Support for setting ``waypost serve`` options in ``waypost.toml`` or the environment.
 
-The command line comes first, then the environment, then the file.  The prefix is not ``WAYPOST_``,
-because Kubernetes sets ``WAYPOST_PORT`` for a service of that name.
+The command line overrides the environment, which overrides the file. Variables use the prefix
+``WAYPOST_SERVE_`` instead of ``WAYPOST_``, because Kubernetes sets ``WAYPOST_PORT`` for a service
+named waypost.
 """
 
 import os
@@ -23,8 +24,8 @@ def configurable(command: click.Command) -> click.Command:
         is_eager=True,
         expose_value=False,
         callback=_read,
-        help="A TOML file with any of these options.  Each can also be a variable, as in "
-        f"WAYPOST_SERVE_DATA_DIR.  [default: {FILE}, if it is here]",
+        help="Read options from this TOML file. Options can also be set as environment "
+        f"variables, such as WAYPOST_SERVE_DATA_DIR. [default: ./{FILE}, if it exists]",
     )
     command.params.insert(0, config)
     for option in command.params:
@@ -43,23 +44,29 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
         if not os.access(FILE, os.R_OK):
             return
         path = FILE
-        if path.lstat().st_uid not in (0, os.geteuid()):  # it could open the registry to everybody
-            raise click.BadParameter(f"{path} here is another user's: name it if you mean it")
+        # Another user's file could disable authentication, so never load it implicitly.
+        if path.lstat().st_uid not in (0, os.geteuid()):
+            raise click.BadParameter(
+                f"{path} is owned by another user. If you trust the file, pass it explicitly "
+                "with --config."
+            )
     try:
         given = tomllib.loads(path.read_text())
     except (OSError, ValueError) as error:
-        raise click.BadParameter(f"{path}: {error}") from None
+        raise click.BadParameter(f"Cannot read {path} ({error}).") from None
     options = {name: option for option in context.command.params[1:] for name in _names(option)}
     context.default_map = {}
     for key, value in given.items():
         option = options.get(key.replace("_", "-"))
         if option is None:
-            raise click.BadParameter(f"{path}: {key!r} is no option{did_you_mean(key, options)}")
+            raise click.BadParameter(
+                f"Unknown option {key!r} in {path}.{did_you_mean(key, options)}"
+            )
         context.default_map[str(option.name)] = [_text(value)] if option.multiple else _text(value)
 
 
 def _text(value: Any) -> str:
-    """A value as it would stand on the command line."""
+    """Convert a TOML value to its command-line form."""
     if hasattr(value, "items"):
         return ",".join(f"{key}={each}" for key, each in value.items())
     return ",".join(map(str, value)) if hasattr(value, "append") else str(value)

@@ -1,7 +1,7 @@
-"""A registry's log: one line per event, on stderr.
+"""Node logging, with one line per event on stderr.
 
-A registry never waits for the reader of its log: a line that does not fit into a full pipe is
-dropped, and the next line that fits says how many were.
+Logging never blocks the node. If stderr is a full pipe, the line is dropped, and the next line that
+is written reports the number of dropped lines.
 """
 
 import logging
@@ -17,13 +17,13 @@ _LEVELS: Final = (logging.ERROR, logging.WARNING, logging.INFO, logging.DEBUG)
 _USUAL: Final = 2
 _STDERR: Final = 2
 _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
-"""The time is in UTC."""
+"""The log line format. Timestamps are in UTC."""
 _LINE_BYTES_MAX: Final = 4000
-"""Less than PIPE_BUF: a pipe that is ready for writing takes this much without blocking."""
+"""The maximum line length. It is below PIPE_BUF, so writing to a ready pipe never blocks."""
 
 
 class OneLine(logging.Formatter):
-    """Writes a record as one line, so that grep finds the whole."""
+    """A formatter that puts each record on a single line, so that grep shows the whole record."""
 
     converter = staticmethod(time.gmtime)
 
@@ -35,22 +35,22 @@ class OneLine(logging.Formatter):
 
 
 class Unhindered(logging.Handler):
-    """Writes to stderr if that can be done at once."""
+    """A handler that writes to stderr and drops records instead of blocking."""
 
     def __init__(self) -> None:
         super().__init__()
         self._dropped = 0
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a line, or count it as dropped."""
+        """Write the record, or count it as dropped if stderr is not ready."""
         line = self.format(record)
         if self._dropped:
-            line = f"{line} | {self._dropped} lines before this one were dropped"
+            line = f"{line} | {self._dropped} earlier lines were dropped."
         self._dropped = 0 if write_now(line) else self._dropped + 1
 
 
 def write_now(line: str) -> bool:
-    """Write a line to stderr; returns False if that would block, or stderr is closed."""
+    """Write a line to stderr without blocking. Return False if stderr is full or closed."""
     data = visible(line).encode()[:_LINE_BYTES_MAX] + b"\n"
     with suppress(OSError):
         if select.select([], [_STDERR], [], 0)[1]:
@@ -60,7 +60,7 @@ def write_now(line: str) -> bool:
 
 
 def log_to_stderr(louder: int) -> None:
-    """Log events of the usual level and above; ``louder`` shifts the level, in either direction."""
+    """Log to stderr at INFO level, adjusted by ``louder`` steps (positive is more verbose)."""
     handler = Unhindered()
     handler.setFormatter(OneLine())
     logging.getLogger().addHandler(handler)

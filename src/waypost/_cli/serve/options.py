@@ -1,6 +1,6 @@
-"""The options of ``waypost serve`` for its doors and for an etcd, and the types of their values.
+"""The API and etcd options of ``waypost serve``, and their parsers.
 
-The names of the doors' options are those of ``Server``'s arguments.
+The API options are named after the corresponding ``ServerConfig`` fields.
 """
 
 import ipaddress
@@ -28,12 +28,12 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 
 def read_address(text: str) -> tuple[str, int]:
-    """Read ``host:port``."""
+    """Parse ``HOST:PORT``, raising ``click.BadParameter`` if it is invalid."""
     try:
         return parse_host_port(text)
     except ValueError:
         raise click.BadParameter(
-            f"{text!r} is not an address: give host and port, as in 10.0.0.1:{NATIVE_PORT}"
+            f"{text!r} is not a valid address. Use HOST:PORT, as in 10.0.0.1:{NATIVE_PORT}."
         ) from None
 
 
@@ -41,7 +41,7 @@ def _apis(text: str) -> set[str]:
     closed = set(filter(None, text.split(",")))
     if unknown := sorted(closed.difference(OPTIONAL_APIS)):
         raise click.BadParameter(
-            f"there is no door {unknown[0]!r}: choose from {', '.join(OPTIONAL_APIS)}"
+            f"Unknown API {unknown[0]!r}. Choose from {', '.join(OPTIONAL_APIS)}."
             + did_you_mean(unknown[0], OPTIONAL_APIS)
         )
     return closed
@@ -52,8 +52,8 @@ def _host_names(text: str) -> list[str]:
     for name in names:
         if not _HOST_NAME.fullmatch(name):
             raise click.BadParameter(
-                f"{name!r} is not a host name: give it without scheme and port, as in "
-                "registry.example.com"
+                f"{name!r} is not a valid host name. Omit the scheme and port, as in "
+                "registry.example.com."
             )
     return names
 
@@ -74,20 +74,22 @@ def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str,
         if name not in Limits.__struct_fields__:
             raise click.BadParameter(none_of(name, Limits.__struct_fields__))
         if not number.isdecimal() or not 0 < int(number) < 1 << 53:
-            raise click.BadParameter(f"{item!r} has no whole number above 0, as {name}=50000 has")
+            raise click.BadParameter(
+                f"{item!r} is not a valid limit. Use a positive integer, as in {name}=50000."
+            )
         limits[name] = int(number)
     return Limits(**limits)
 
 
 def _ttls(text: str) -> dict[str, int]:
-    """Read TTLs by service; that of all others is at the empty name."""
+    """Parse TTLs by service name. The default TTL is stored under the empty name."""
     ttls: dict[str, int] = {}
     for item in filter(None, text.split(",")):
         service, named, seconds = item.rpartition("=")
         if not seconds.isdecimal() or int(seconds) > TTL_S_MAX:
             raise click.BadParameter(
-                f"{item!r} is not a number of whole seconds, 0 to {TTL_S_MAX}, or one for a "
-                "service: as in 5 or orders=5"
+                f"{item!r} is not a valid TTL. Use whole seconds from 0 to {TTL_S_MAX}, "
+                "optionally for one service, as in 5 or orders=5."
             )
         try:
             ttls[validate_service(service) if named else ""] = int(seconds)
@@ -101,19 +103,19 @@ def _dns_servers(text: str) -> tuple[tuple[str, int], ...]:
 
 
 def _dns_server(text: str) -> tuple[str, int]:
-    """Read the address of another DNS server: port 53 if it names none."""
+    """Parse the address of an upstream DNS server. The port defaults to 53."""
     try:
         host, port = parse_host_port(text, 53)
         return str(ipaddress.ip_address(host)), port
     except ValueError:
         raise click.BadParameter(
-            f"{text!r} is not the address of a DNS server: give its IP address and port, as in "
-            "10.0.0.2:53"
+            f"{text!r} is not a valid DNS server address. Use an IP address and port, as in "
+            "10.0.0.2:53."
         ) from None
 
 
 def _label(text: str) -> str:
-    """Read a DNS label."""
+    """Validate a single DNS label and return it in lowercase."""
     return _labels(text, 1)
 
 
@@ -125,8 +127,8 @@ def _labels(text: str, most: int) -> str:
     labels = text.split(".")
     if len(labels) > most or not all(map(_LABEL.fullmatch, labels)):
         raise click.BadParameter(
-            f"{text!r} cannot stand in a DNS name: use letters, digits and inner hyphens"
-            + (" between dots" if most > 1 else "")
+            f"{text!r} is not valid in a DNS name. Use letters, digits and inner hyphens"
+            + (", with dots between labels." if most > 1 else ".")
         )
     return text.lower()
 
@@ -137,21 +139,22 @@ API_OPTIONS: Final = (
         type=PORT,
         default=DNS_PORT,
         show_default=True,
-        help="DNS, by UDP and TCP; 0 takes a free port.",
+        help="The port for DNS over UDP and TCP. Use 0 to pick a free port.",
     ),
     click.option(
         "--dns-ttl",
         type=_ttls,
         default="0",
         metavar="S[,SERVICE=S]",
-        help="How long DNS answers may be kept, in seconds.",
+        help="The TTL of DNS records in seconds, optionally per service.",
     ),
     click.option(
         "--dns-forward",
         type=_dns_servers,
         default="",
         metavar="H:P[,H:P]",
-        help="Ask these DNS servers for all other names; without it they are refused.",
+        help="Forward queries for other domains to these DNS servers. By default, they are "
+        "refused.",
     ),
     click.option(
         "--datacenter",
@@ -159,31 +162,32 @@ API_OPTIONS: Final = (
         default="dc1",
         show_default=True,
         metavar="NAME",
-        help="The name of this site, which Consul's clients call a datacenter.",
+        help="The name of this site. Consul clients see it as the datacenter.",
     ),
     click.option(
         "--site",
         "sites",
         multiple=True,
         metavar="NAME=HOST:PORT",
-        help="Watch another site, and use its instances when none here is healthy; repeatable. For "
-        "a secured site, NAME=@FILE with the line that 'waypost allow' printed there.",
+        help="Follow another site, and fail over to its instances when no local instance is "
+        "healthy. For a secured site, use NAME=@FILE, where FILE contains a connection "
+        "string from 'waypost allow' at that site. Can be repeated.",
     ),
     click.option(
         "--domain",
         type=_domain,
         default="",
         metavar="NAME",
-        help="A domain of your own for DNS names, beside consul and waypost, as in "
-        "orders.service.example.org.",
+        help="An extra DNS domain to serve besides consul and waypost. With example.org, "
+        "names look like orders.service.example.org.",
     ),
     click.option(
         "--agents-domain",
         type=_domain,
         default="",
         metavar="NAME",
-        help="Your domain, for the names of agents and MCP servers that bring none.  [default: "
-        "waypost.internal]",
+        help="The domain used to name agents and MCP servers that do not specify one. "
+        "[default: waypost.internal]",
     ),
     click.option(
         "--keys-max",
@@ -191,14 +195,14 @@ API_OPTIONS: Final = (
         default=256,
         show_default=True,
         metavar="MIB",
-        help="What the keys of Consul's KV may take in memory, in MiB.",
+        help="The memory limit of the Consul KV store, in MiB.",
     ),
     click.option(
         "--without",
         type=_apis,
         default="",
         metavar="API[,API]",
-        help="Leave these doors closed; see docs/apis.",
+        help="Disable these APIs (see docs/apis).",
     ),
     click.option(
         "--public-name",
@@ -206,103 +210,107 @@ API_OPTIONS: Final = (
         type=_host_names,
         default="",
         metavar="NAME[,NAME]",
-        help="Answer HTTP requests that are sent to these host names too, such as "
-        "registry.example.com. Addresses, names without a dot, and those that nobody can own in "
-        "public DNS need no mention.",
+        help="Also accept HTTP requests for these host names, such as registry.example.com. "
+        "IP addresses, names without a dot, and names that cannot be registered in "
+        "public DNS are always accepted.",
     ),
     click.option(
         "--https-port",
         type=PORT,
         metavar="PORT",
-        help="HTTP by TLS, with all its doors; 0 takes a free port.  [default: 8501 where other "
-        "machines reach a node that has a secret or a certificate, and else closed]",
+        help="The port for HTTPS, which serves all HTTP APIs. Use 0 to pick a free port. "
+        "[default: 8501 if the node is reachable from other machines and has a secret or "
+        "certificate, otherwise disabled]",
     ),
     click.option(
         "--xds-tls-port",
         type=PORT,
         metavar="PORT",
-        help="xDS by TLS; 0 takes a free port.  [default: with --xds-port, 8503 where HTTPS is "
-        "open by default]",
+        help="The port for xDS over TLS. Use 0 to pick a free port. [default: 8503 if "
+        "--xds-port is set and HTTPS is enabled by default]",
     ),
     click.option(
         "--tls-cert",
         type=_FILE,
         metavar="FILE",
-        help="Your own certificate for HTTPS and xDS, with those that vouch for it, instead of one "
-        "that this registry signs.  A changed file is read again.",
+        help="The certificate chain for HTTPS and xDS, used instead of a certificate issued "
+        "by the registry. The file is reloaded when it changes.",
     ),
-    click.option("--tls-key", type=_FILE, metavar="FILE", help="The key of that certificate."),
+    click.option("--tls-key", type=_FILE, metavar="FILE", help="The private key for --tls-cert."),
     click.option(
         "--dns-tls-port",
         type=PORT,
         metavar="PORT",
-        help="DNS over TLS, usually 853.  Closed unless given.",
+        help="The port for DNS over TLS, usually 853. Disabled by default.",
     ),
     click.option(
         "--client-ca",
         type=_FILE,
         metavar="FILE",
-        help="Also take xDS clients with a certificate of this authority; see 'waypost allow "
-        "--certificate-name'.",
+        help="Also accept xDS clients with a certificate signed by this CA. See 'waypost "
+        "allow --certificate-name'.",
     ),
     click.option(
         "--proxy-from",
         type=_networks,
         metavar="CIDR[,CIDR]",
-        help="Believe X-Forwarded-For and X-Forwarded-Proto of proxies in these networks.",
+        help="Trust the X-Forwarded-For and X-Forwarded-Proto headers from proxies in these "
+        "networks.",
     ),
     click.option(
         "--limit",
         "limits",
         multiple=True,
         callback=_limits,
-        metavar="WHAT=N[,WHAT=N]",
-        help="What each identity may have; writes are per second.  [default: "
+        metavar="NAME=N[,NAME=N]",
+        help="Override the per-identity limits. The write limit is per second. [default: "
         + repr(Limits()).removeprefix("Limits(").replace(")", "]"),
     ),
     click.option(
         "--xds-port",
         type=PORT,
         metavar="PORT",
-        help="Speak xDS to gRPC and Envoy on this port, usually 8502; 0 takes a free port. Closed "
-        "unless given. Needs the packages grpcio and xds-protos.",
+        help="The xDS port for gRPC and Envoy, usually 8502. Use 0 to pick a free port. "
+        "Disabled by default. Requires the grpcio and xds-protos packages.",
     ),
     click.option(
         "--check-allow",
         type=_networks,
         metavar="CIDR[,CIDR]",
-        help="Where health checks and tests of addresses may connect to: these networks, or none. "
-        "Beyond loopback, the address that a registration came from is allowed, too. Never "
-        "link-local addresses and metadata services of clouds.",
+        help="The networks that health checks and reachability probes may connect to, or "
+        "'none'. On a node that listens beyond loopback, the source address of a "
+        "registration is also allowed. Link-local addresses and cloud metadata services "
+        "are always blocked.",
     ),
     click.option(
         "--check-scripts",
         is_flag=True,
-        help="Run the health checks' programs (Consul's Args) that programs on this machine "
-        "register. In an open registry, whoever reaches the HTTP port from this machine can then "
-        "run anything as the registry's user; a secured one takes them only by its unix socket.",
+        help="Run script health checks (Consul's Args) registered from this machine. In an "
+        "open registry, this lets any local user run commands as the registry's user "
+        "through the HTTP port. A secured registry accepts script checks only through "
+        "its Unix socket.",
     ),
 )
 ETCD_OPTIONS: Final = (
     click.option(
         "--etcd",
         metavar="URL[,URL]",
-        help="Keep everything in this etcd; any number of nodes without a disk may do so.",
+        help="Store all data in this etcd cluster. Any number of diskless nodes can share it.",
     ),
     click.option(
         "--etcd-prefix",
         default="/waypost",
         show_default=True,
-        help="The prefix of all its keys; two registries need two.",
+        help="The key prefix to use in etcd. Each registry needs its own prefix.",
     ),
-    click.option("--etcd-ca", type=_FILE, help="The certificates that sign etcd's."),
-    click.option("--etcd-cert", type=_FILE, help="This node's certificate for etcd."),
-    click.option("--etcd-key", type=_FILE, help="The key of that certificate."),
-    click.option("--etcd-user", help="The user of etcd to be."),
+    click.option("--etcd-ca", type=_FILE, help="The CA certificates used to verify etcd."),
+    click.option("--etcd-cert", type=_FILE, help="The client certificate for etcd authentication."),
+    click.option("--etcd-key", type=_FILE, help="The private key for --etcd-cert."),
+    click.option("--etcd-user", help="Username for etcd authentication."),
     click.option(
         "--etcd-password-file",
         type=_FILE,
-        help="A file whose first line is that user's password.",
+        help="A file with the etcd password on its first line.",
     ),
 )
 
@@ -323,7 +331,7 @@ def api_arguments(
 ) -> dict[str, Any]:
     """Convert the API options to keyword arguments of ``ServerConfig``."""
     if (tls_cert is None) != (tls_key is None):
-        raise click.UsageError("a certificate has a key: give --tls-cert and --tls-key")
+        raise click.UsageError("--tls-cert and --tls-key must be used together.")
     domains = (domain, *DOMAINS) if domain else DOMAINS
     return {
         "dns_port": None if "dns" in without else dns_port,
@@ -338,26 +346,38 @@ def api_arguments(
 
 
 def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
-    """Read ``b=HOST,HOST,c=@FILE``, as which a table in the configuration file arrives, too."""
+    """Parse the ``--site`` values into connection strings by site name.
+
+    One value can list several sites, as in ``b=HOST,HOST,c=@FILE``, because a table in the
+    configuration file is converted to that form.
+    """
     sites: dict[str, str] = {}
     for text in (each for option in given if option for each in re.split(r",(?=[\w-]+=)", option)):
         name, _, address = text.partition("=")
         try:
             if "@" in name or ("@" in address[1:] and not address.startswith("@")):
                 raise ValueError(
-                    "'ps' would show the token: put the line into a file, and give NAME=@FILE"
+                    "A token on the command line is visible in 'ps'. Save the connection string "
+                    "to a file and use NAME=@FILE."
                 )
             if not address:
-                raise ValueError("give NAME=HOST:PORT or NAME=@FILE, as in b=10.2.0.1:8300")
+                raise ValueError(
+                    "The address is missing. Use NAME=HOST:PORT or NAME=@FILE, as in "
+                    "b=10.2.0.1:8300."
+                )
             name = _label(name).lower()
             if name == own_name.lower():
                 raise ValueError(
-                    f"{name!r} is this site: rename one of them, this one with --datacenter"
+                    f"{name!r} is the name of the local site. Use another name, or rename the "
+                    "local site with --datacenter."
                 )
             if name in sites:
-                raise ValueError(f"{name!r} is given twice: separate its nodes by commas")
+                raise ValueError(
+                    f"Site {name!r} is listed twice. List it once and separate its nodes with "
+                    "commas."
+                )
             if name in ("service", "node", "addr", "dc", "ns"):
-                raise ValueError(f"{name!r} has a meaning in DNS names: choose another name")
+                raise ValueError(f"{name!r} is reserved in DNS names. Choose another site name.")
             parse_connection_string(address)
         except (ValueError, Invalid, click.BadParameter) as error:
             raise click.BadParameter(str(error), param_hint="--site") from None
@@ -368,18 +388,19 @@ def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
 def etcd_settings(
     *, etcd: str | None, etcd_prefix: str, is_member: bool, **access: str | None
 ) -> EtcdSettings:
-    """Where the etcd is, and how to get in.
+    """Build the etcd settings from the ``--etcd`` options.
 
-    Without endpoints it is how a member of a cluster gets into an etcd, if the cluster goes there.
+    A cluster member can have credentials without endpoints. It uses them if the cluster later
+    switches to etcd.
     """
     password_file = access.pop("etcd_password_file")
     if any((*access.values(), password_file)) and not (etcd or is_member):
         raise click.UsageError(
-            "these options are about an etcd: add --etcd URL, or --data-dir for a member of a "
-            "cluster that may go there"
+            "The etcd credential options require --etcd URL, or --data-dir for a cluster member "
+            "that may switch to etcd later."
         )
     if access["etcd_user"] and not password_file:
-        raise click.UsageError("--etcd-user has a password: add --etcd-password-file")
+        raise click.UsageError("--etcd-user requires --etcd-password-file.")
     lines = Path(password_file).read_text().splitlines() if password_file else []
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),

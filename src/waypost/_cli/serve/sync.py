@@ -1,7 +1,8 @@
-"""``waypost serve --sync``: the leader runs each sync, and the next leader takes it over.
+"""Support for ``waypost serve --sync``. The leader runs each sync, and a new leader takes over.
 
-A sync is a child process, so that reading a large registry delays no heartbeat.  It ends when its
-standard input closes, and so with its node.  Two that overlap for a moment write the same copies.
+Each sync runs in a child process, so that reading a large registry cannot delay heartbeats. The
+child exits when its standard input closes, so it never outlives the node. A brief overlap during
+failover is harmless, because both syncs write the same copies.
 """
 
 import asyncio
@@ -21,13 +22,15 @@ from waypost._server.registry.node import Node
 log = logging.getLogger("waypost.sync")
 
 CHECK_EVERY_S: Final = 0.2
+"""How often to check whether this node should run the sync. Short, for a quick handover."""
 RESTART_S: Final = 2.0
+"""The delay before restarting a failed sync, which prevents a tight crash loop."""
 SYNC_OPTIONS: Final = tuple(
     click.option(name, multiple=True, metavar="URL", help=text)
     for name, text in (
-        ("--sync", "Copy instances from and to another registry, like 'waypost sync'."),
-        ("--sync-from", "Only copy from it."),
-        ("--sync-to", "Only copy to it."),
+        ("--sync", "Copy instances to and from another registry, like 'waypost sync --both-ways'."),
+        ("--sync-from", "Copy instances from another registry."),
+        ("--sync-to", "Copy instances to another registry."),
     )
 )
 _ARGUMENTS: Final = {
@@ -43,12 +46,16 @@ class _Event(msgspec.Struct, frozen=True):
 
 
 def take_syncs(options: dict[str, Any]) -> list[list[str]]:
-    """Remove these options, and return the arguments of each sync; raises ``Invalid``."""
+    """Remove the sync options from ``options`` and return the command arguments for each sync.
+
+    Raise ``Invalid`` if a URL is not valid.
+    """
     syncs = [
         [*arguments, url]
         for option, arguments in _ARGUMENTS.items()
         for urls in options.pop(option)
-        for url in re.split(r",(?=\w+://)", urls)  # a list in waypost.toml comes with commas
+        # A list in waypost.toml arrives joined by commas.
+        for url in re.split(r",(?=\w+://)", urls)
     ]
     for *_, url in syncs:
         from waypost._server.sync.backend import open_backend
@@ -59,7 +66,7 @@ def take_syncs(options: dict[str, Any]) -> list[list[str]]:
 
 
 class OwnedSync:
-    """One sync, which runs while this node is its owner."""
+    """A sync that runs only while this node is the leader, or the lease expirer when using etcd."""
 
     def __init__(self, node: Node, native_address: str, arguments: list[str]) -> None:
         from waypost._server.api.http_server.operators import OperatorServer
@@ -67,7 +74,7 @@ class OwnedSync:
         self._node, self._arguments = node, arguments
         self._operator = OperatorServer(node, native_address, None)
         self._warnings: list[str] = []
-        node.on_status.append(lambda: [f"sync: {each}" for each in self._warnings])
+        node.on_status.append(lambda: [f"Sync: {each}" for each in self._warnings])
 
     async def run(self) -> None:
         while True:
@@ -75,14 +82,20 @@ class OwnedSync:
                 try:
                     await self._run_child(access)
                 except (OSError, ValueError) as error:
-                    self._warnings = [f"{self._arguments[-1]} is started again: {error}"]
+                    self._warnings = [
+                        f"The sync with {self._arguments[-1]} failed and will be restarted "
+                        f"({error})."
+                    ]
                     log.error("%s", self._warnings[0])
                     await asyncio.sleep(RESTART_S)
                 self._warnings = []
             await asyncio.sleep(CHECK_EVERY_S)
 
     def _access(self) -> str:
-        """The child's connection string, which changes with the secret; empty unless it may run."""
+        """Return the child's connection string, or an empty string if this node must not sync.
+
+        The connection string changes when the cluster secret is rotated.
+        """
         node = self._node
         is_on_etcd = node.engine.status.role == "member"
         if not (node.is_expirer if is_on_etcd else node.leader == node.name):
@@ -93,13 +106,13 @@ class OwnedSync:
         )
 
     async def _run_child(self, access: str) -> None:
-        log.info("this node runs the sync with %s", self._arguments[-1])
+        log.info("Starting the sync with %s on this node.", self._arguments[-1])
         child = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-c", _CHILD, "sync", *self._arguments),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env=os.environ | {"WAYPOST": access},
-            start_new_session=True,  # Ctrl-C is for the node
+            start_new_session=True,  # Ctrl-C must reach only the node.
         )
         assert child.stdout is not None
         try:
@@ -108,7 +121,7 @@ class OwnedSync:
                     async with asyncio.timeout(CHECK_EVERY_S):
                         line = await child.stdout.readline()
                     if not line:
-                        raise ChildProcessError(f"it ended with code {await child.wait()}")
+                        raise ChildProcessError(f"exit code {await child.wait()}")
                     warnings = msgspec.json.decode(line, type=_Event).warnings
                     self._warnings = self._warnings if warnings is None else warnings
         finally:
