@@ -33,9 +33,13 @@ def wait_for_line(demo: Running, text: str) -> str:
 @pytest.mark.parametrize(
     ("arguments", "measured"),
     [
-        (["demo"], "instances lost by its death"),
-        pytest.param(["demo", "cluster"], "raft to paxos: the pause", marks=pytest.mark.prove),
-        pytest.param(["demo", "apis"], "a drain: seen first, last", marks=pytest.mark.prove),
+        (["demo"], "Instances lost when the registry was killed"),
+        pytest.param(
+            ["demo", "cluster"],
+            "Write pause when switching from raft to paxos",
+            marks=pytest.mark.prove,
+        ),
+        pytest.param(["demo", "apis"], "Drain: fastest and slowest API", marks=pytest.mark.prove),
     ],
 )
 def test_every_claim_of_the_demo_holds_and_it_leaves_nothing_behind(
@@ -46,8 +50,8 @@ def test_every_claim_of_the_demo_holds_and_it_leaves_nothing_behind(
     assert done.code == 0, done.out
     assert done.err == ""
     assert "\x1b" not in done.out
-    assert "NOT SO" not in done.out
-    held = re.search(r"(\d+) of (\d+) claims held", done.out)
+    assert "FAILED" not in done.out
+    held = re.search(r"(\d+) of (\d+) checks passed", done.out)
     assert held is not None
     assert held[1] == held[2]
     assert int(held[1]) >= 10
@@ -107,7 +111,7 @@ def test_a_demo_of_a_cluster_that_loses_its_majority_does_not_pass(world: World)
         ended = demo.finish(90)
 
     assert ended.code == 5
-    assert "the demo stopped" in ended.err
+    assert "The demo stopped" in ended.err
     assert relatives(world) == {}
 
 
@@ -116,28 +120,31 @@ def test_a_demo_of_the_apis_does_not_pass_when_one_of_them_does_not_see_a_change
     world: World,
 ) -> None:
     with world.running("demo", "apis") as demo:
-        wait_for_line(demo, "6. kill -9")
+        wait_for_line(demo, "6. Kill by-native")
         (client,) = [pid for pid, what in relatives(world).items() if "api_clients dns " in what]
-        wait_for_line(demo, "7. All come back")
+        wait_for_line(demo, "7. Restart by-native")
         os.kill(client, signal.SIGKILL)
         ended = demo.finish(60)
 
     assert ended.code == 5, ended
-    assert "NOT SO  every door shows all three (after 15 s DNS shows by-consul)" in ended.out
+    assert (
+        "FAILED  Every API returns all three providers (after 15 s, DNS returns by-consul)"
+        in ended.out
+    )
     assert relatives(world) == {}
 
 
 @pytest.mark.prove
 def test_a_demo_of_the_apis_stops_when_its_registry_does(world: World) -> None:
     with world.running("demo", "apis") as demo:
-        wait_for_line(demo, "4. The check")
+        wait_for_line(demo, "4. Pass the health check")
         (registry,) = [pid for pid, what in relatives(world).items() if " serve " in what]
-        wait_for_line(demo, "5. by-eureka is drained")
+        wait_for_line(demo, "5. Drain by-eureka")
         os.kill(registry, signal.SIGKILL)
         ended = demo.finish(90)
 
     assert ended.code == 5, ended
-    assert "NOT SO" in ended.out or "the demo stopped" in ended.err
+    assert "FAILED" in ended.out or "The demo stopped" in ended.err
     assert relatives(world) == {}
 
 
@@ -173,8 +180,8 @@ def test_a_watcher_that_is_told_twice_or_not_at_all_is_found_out() -> None:
     acknowledged = {"a", "b", "c"}
 
     assert find_violations([(1, "a"), (2, "b"), (3, "c")], acknowledged) == ""
-    assert find_violations([(1, "a"), (2, "b"), (2, "b"), (3, "c")], acknowledged) == "1 twice"
-    assert find_violations([(1, "a"), (3, "c")], acknowledged) == "1 never"
+    assert find_violations([(1, "a"), (2, "b"), (2, "b"), (3, "c")], acknowledged) == "1 repeated"
+    assert find_violations([(1, "a"), (3, "c")], acknowledged) == "1 missing"
     assert find_violations([(2, "b"), (1, "a"), (3, "c")], acknowledged) == "out of order"
 
 
@@ -188,7 +195,7 @@ def test_a_demo_that_goes_wrong_says_so_and_does_not_pass(world: World) -> None:
         ended = demo.finish(60)
 
     assert ended.code == 5
-    assert "NOT SO" in ended.out or "the demo stopped" in ended.err
+    assert "FAILED" in ended.out or "The demo stopped" in ended.err
     assert relatives(world) == {}
 
 
@@ -201,4 +208,4 @@ def test_a_claim_that_does_not_hold_is_remembered(capsys: pytest.CaptureFixture[
     shown = capsys.readouterr().out
     assert screen.broken == ["the moon is near (measured 384400 km)"]
     assert "ok  the sky is blue" in shown
-    assert "1 of 2 claims held" in shown
+    assert "1 of 2 checks passed" in shown

@@ -88,9 +88,9 @@ def test_a_cluster_that_nobody_leads_needs_mending() -> None:
 def test_a_member_that_another_does_not_hear_is_named(last_contact_ms: int) -> None:
     found = judge_together([seen("a", {"a": 0, "b": last_contact_ms}), seen("b")])
 
-    (finding,) = [each for each in found if each.check == "between members"]
+    (finding,) = [each for each in found if each.check == "peer connections"]
     assert finding.state == "bad"
-    assert finding.what == "a does not hear b"
+    assert finding.what == "Node a has no contact with b."
 
 
 def test_nobody_who_answers_says_nothing_together() -> None:
@@ -174,7 +174,7 @@ def test_a_member_that_does_not_answer_must_be_mended(world: World) -> None:
     assert done.code == 5
     (finding,) = [each for each in done.json["findings"] if each["check"] == "member a"]
     assert finding["state"] == "bad"
-    assert "start it" in finding["remedy"]
+    assert "Start the node" in finding["remedy"]
 
 
 async def test_something_else_on_the_port_is_not_taken_for_a_member() -> None:
@@ -194,6 +194,6 @@ def test_people_see_a_table_and_below_it_what_to_do(world: World) -> None:
     )
 
     assert shown.code == 5
-    assert "member a: start it" in " ".join(shown.out.split())
+    assert "member a: Start the node" in " ".join(shown.out.split())
     with pytest.raises(json.JSONDecodeError):
         json.loads(shown.out)

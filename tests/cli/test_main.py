@@ -49,6 +49,15 @@ def test_the_help_lists_every_command(world: World) -> None:
         assert f"\n  {name} " in done.out
 
 
+@pytest.mark.parametrize(("group", "command"), [((), "serve"), (("cluster",), "status")])
+def test_group_without_subcommand_prints_help(
+    world: World, group: tuple[str, ...], command: str
+) -> None:
+    done = world.run(*group)
+
+    assert f"\n  {command} " in done.out + done.err
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -78,7 +87,7 @@ def test_no_registry_is_told_with_its_address_and_what_to_do(world: World) -> No
     done = world.run("services", server="127.0.0.1:1")
 
     assert done.code == 3
-    assert done.err.startswith("waypost: cannot list the services at 127.0.0.1:1: ")
+    assert done.err.startswith("waypost: Cannot list the services at 127.0.0.1:1. ")
     assert "waypost serve" in done.err
 
 

@@ -151,7 +151,7 @@ def test_without_an_agreement_nothing_is_written(trio: Trio) -> None:
 
     assert done.code == 5
     assert done.json["written"] is False
-    assert any("Lost:" in each for each in done.json["warnings"])
+    assert any("will be lost" in each for each in done.json["warnings"])
     assert contents(trio.directory / "b") == before
 
 
@@ -208,13 +208,13 @@ def test_two_thirds_are_told_that_they_need_no_recovery(trio: Trio) -> None:
     done = trio.recover("a", "b", agreed=False)
 
     assert done.json["needed"] is False
-    assert any("start them" in each for each in done.json["warnings"])
+    assert any("when you start them" in each for each in done.json["warnings"])
 
 
 @pytest.mark.parametrize(("typed", "code"), [("n", 5), ("y", 0)])
 def test_people_see_what_each_holds_and_are_asked(trio: Trio, typed: str, code: int) -> None:
     def respond(terminal: Terminal) -> None:
-        terminal.wait_for("Write this")
+        terminal.wait_for("Recover the cluster")
         terminal.type(f"{typed}\n")
 
     shown = trio.world.on_a_terminal("cluster", "recover", trio.data("a"), then=respond)

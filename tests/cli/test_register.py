@@ -263,7 +263,7 @@ def test_a_program_has_drained_before_it_is_told_to_stop(
 
     assert ended.code == 7  # the program's own
     assert [line[0] for line in program.output_lines()] == ["listening", "draining"]
-    assert "Drained: seen by 1 of 1 watchers" in ended.err
+    assert "Drained, confirmed by 1 of 1 watchers" in ended.err
     assert consumer.instances == ()
     assert ids(registry, "gentle") == []
     assert not is_alive(program.pid)
@@ -352,7 +352,7 @@ def test_a_program_runs_although_no_registry_answers_and_is_registered_when_one_
         native = listener.getsockname()[1]
     server = f"127.0.0.1:{native}"
     with world.running(*program.arguments("early"), server=server) as provider:
-        provider.wait_for_error("not registered yet")
+        provider.wait_for_error("Registration failed and will be retried")
         assert is_alive(program.pid)
         with world.serving("--port", str(native), "--http-port", "0"):
             provider.wait_for_error("Registered early/p1")
@@ -363,7 +363,7 @@ def test_a_program_runs_although_no_registry_answers_and_is_registered_when_one_
 @pytest.mark.parametrize(
     ("command", "code", "message"),
     [
-        ("no-such-command-anywhere", 127, "no such command"),
+        ("no-such-command-anywhere", 127, "command not found"),
         ("/", 126, "permission denied"),
     ],
 )
@@ -417,8 +417,8 @@ def test_the_registry_looks_for_itself_where_a_check_says(
 @pytest.mark.parametrize(
     ("arguments", "option", "remedy"),
     [
-        (("--check", "htp=/x"), "--check", "write http=/PATH, tcp or grpc=SERVICE"),
-        (("--check", "http="), "--check", "such as --check http=/health"),
+        (("--check", "htp=/x"), "--check", "Use http=/PATH, tcp or grpc=SERVICE"),
+        (("--check", "http="), "--check", "as in --check http=/health"),
         (("--check", "http=health"), "--check", "give a URL that begins with http://"),
         (("--check", "tcp", "--check-interval", "200ms"), "--check-interval", "1 s to 24 h"),
         (("--check", "tcp", "--check-timeout", "25h"), "--check-timeout", "0.001 s to 24 h"),

@@ -82,7 +82,7 @@ def test_what_is_not_there_cannot_be_deregistered(
 
         assert refused.code == 1
         assert refused.out == ""
-        assert refused.err.startswith(f"waypost: cannot deregister {name}/{instance_id} at ")
+        assert refused.err.startswith(f"waypost: Cannot deregister {name}/{instance_id} at ")
 
 
 def test_drain_returns_once_every_consumer_has_noticed(
@@ -144,7 +144,7 @@ def test_a_drain_that_not_everybody_has_seen_is_5(
 
     assert done.code == 5
     assert done.json["unseen"] == 1
-    assert "had not confirmed within 0.3 s" in done.err
+    assert "did not confirm within 0.3 s" in done.err
 
 
 def test_what_is_not_there_cannot_be_drained(world: World, server: str) -> None:
@@ -159,6 +159,6 @@ def test_what_was_done_is_told_to_people_in_words(
     drained = world.show("drain", "worded", "w1", server=server)
     gone = world.show("deregister", "worded", "w1", server=server)
 
-    assert drained.out.startswith("Drained worded/w1: ")
-    assert "Clients that poll or cache, as Spring does, are not counted" in drained.out
+    assert drained.out.startswith("Drained worded/w1, confirmed by ")
+    assert "Clients that poll or cache, such as Spring, are not counted" in drained.out
     assert gone.out.strip() == "Deregistered worded/w1."

@@ -69,8 +69,8 @@ def test_an_unknown_name_is_1(world: World, server: str) -> None:
 
     assert found.code == 1
     assert found.json["instances"] == []
-    assert found.err.startswith(f"waypost: cannot resolve 'nobody' at {server}: ")
-    assert "check the name" in found.err
+    assert found.err.startswith(f"waypost: Cannot resolve 'nobody' at {server}. ")
+    assert "Check the name" in found.err
 
 
 def test_an_unknown_name_is_an_error_in_json_too(world: World, server: str) -> None:
@@ -101,7 +101,7 @@ def test_known_but_none_that_meets_the_conditions_is_2(
     found = world.run("resolve", "zoned", "--zone", "b", server=server)
 
     assert found.code == 2
-    assert "none of them meets the conditions" in found.err
+    assert "registered instances matches the filters" in found.err
 
 
 def test_the_sick_are_shown_when_they_are_asked_for(
@@ -195,7 +195,7 @@ def test_without_a_registry_the_last_known_answer_is_given_with_a_warning(world:
     assert again.code == 0
     assert again.json["source"] == "disk"
     assert again.json["instances"] == result.json["instances"]
-    assert "no registry answers" in again.err
+    assert "Showing a cached result" in again.err
 
 
 def test_without_a_registry_the_last_known_answer_is_not_given_as_fresh(world: World) -> None:

@@ -94,13 +94,13 @@ def test_a_signal_ends_one_that_waits_for_its_cluster(
         ended = registry.finish()
 
     assert ended.code == 0
-    assert "stopped before it was ready" in ended.err
+    assert "Stopped during startup" in ended.err
 
 
 def test_a_hangup_does_not_end_it(world: World) -> None:
     with world.serving() as registry:
         registry.send(signal.SIGHUP)
-        registry.wait_for_error("SIGHUP changes nothing")
+        registry.wait_for_error("Ignoring SIGHUP")
         register(registry.native, "web")
         ended = registry.stop()
 
@@ -123,13 +123,13 @@ def test_a_client_that_follows_does_not_keep_it_from_stopping(world: World) -> N
 
 def test_on_a_terminal_it_says_what_it_keeps_and_what_to_paste(world: World) -> None:
     def stop(terminal: Terminal) -> None:
-        terminal.wait_for("Ctrl-C stops it.")
+        terminal.wait_for("Press Ctrl-C to stop.")
         terminal.process.send_signal(signal.SIGINT)
 
     shown = world.on_a_terminal("serve", *FREE_PORTS, then=stop)
 
     assert shown.code == 0
-    assert "in memory: nothing survives a restart; --data-dir keeps it" in shown.out
+    assert "in memory and is lost on restart. Use --data-dir" in shown.out
     for command in ("register web", "resolve web", "watch web"):
         assert f"  waypost {command}" in shown.out
     assert "--server 127.0.0.1:" in shown.out
@@ -140,7 +140,7 @@ def test_on_a_terminal_it_says_where_it_keeps_its_data_and_where_xds_is(
     world: World, tmp_path: Path
 ) -> None:
     def stop(terminal: Terminal) -> None:
-        terminal.wait_for("Ctrl-C stops it.")
+        terminal.wait_for("Press Ctrl-C to stop.")
         terminal.process.send_signal(signal.SIGINT)
 
     data = str(tmp_path / "data")
@@ -239,14 +239,14 @@ def test_a_new_registry_that_others_reach_asks_everybody_for_a_token_and_goes_on
             assert world.run("services", "--data-dir", str(data)).code == 0
             ended = registry.stop()
 
-    assert "--insecure is ignored" in ended.err
+    assert "Ignoring --insecure" in ended.err
 
 
 def test_on_a_terminal_a_secured_registry_says_how_to_let_somebody_in(
     world: World, tmp_path: Path
 ) -> None:
     def stop(terminal: Terminal) -> None:
-        terminal.wait_for("Ctrl-C stops it.")
+        terminal.wait_for("Press Ctrl-C to stop.")
         terminal.process.send_signal(signal.SIGINT)
 
     arguments = ("serve", *FREE_PORTS, "--host", "0.0.0.0", "--data-dir", f"{tmp_path}/my data")
@@ -276,13 +276,13 @@ def test_an_address_of_another_machine_cannot_be_listened_on(world: World) -> No
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--memory", "--data-dir", "x"), "exclude each other"),
+        (("--memory", "--data-dir", "x"), "mutually exclusive"),
         (("--accept-data-loss",), "--data-dir"),
         (("--name", "Not A Name"), "not a node name"),
         (("--port", "65536"), "65535"),
         (("--dns-ttl", "orders=never"), "whole seconds"),
         (("--dns-forward", "resolver.example"), "IP address"),
-        (("--without", "dsn"), "there is no door 'dsn'"),
+        (("--without", "dsn"), "Unknown API 'dsn'"),
     ],
 )
 def test_a_configuration_that_cannot_be_is_refused(
@@ -319,7 +319,7 @@ def test_a_disk_that_fails_ends_it_at_once_with_a_code_of_its_own(
     assert ended.code == 70
     assert "Traceback" not in ended.err
     assert (
-        sum(line.startswith("waypost: the registry ends: ") for line in ended.err.split("\n")) == 1
+        sum(line.startswith("waypost: The node is exiting. ") for line in ended.err.split("\n")) == 1
     )
 
 
@@ -347,7 +347,7 @@ def test_a_bug_in_the_log_ends_it_with_what_to_report() -> None:
 
     assert ended.returncode == 70
     assert "ZeroDivisionError" in ended.stderr
-    assert "start it again" in ended.stderr.splitlines()[-1]
+    assert "Restart it" in ended.stderr.splitlines()[-1]
 
 
 def fail_writes_of(registry: Running) -> None:

@@ -177,7 +177,7 @@ def test_a_command_that_fails_is_told_and_run_again(
     out = tmp_path / "out"
     command = f"cat >> {out}; exit 9"
     with world.running("watch", "failing", "--exec", command, server=server) as watch:
-        watch.wait_for_error("ended with 9")
+        watch.wait_for_error("exited with code 9")
         register(registry, "failing", "f1")
         eventually(lambda: states(out) == [[], ["f1"]], "for the second run")
 

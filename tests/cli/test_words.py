@@ -53,10 +53,10 @@ def test_a_name_that_nobody_has_is_answered_with_the_one_that_was_meant(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("snapshot save {there}/no/such/backup.snap", "make the folder first"),
-        ("snapshot save {there}/file/backup.snap", "a folder is needed there"),
+        ("snapshot save {there}/no/such/backup.snap", "Create the directory first"),
+        ("snapshot save {there}/file/backup.snap", "Part of the path is a file"),
         ("snapshot restore {there}/file --data-dir {there}/file/data", ""),
-        ("serve --data-dir {there}/file/data", "name another --data-dir"),
+        ("serve --data-dir {there}/file/data", "Choose another --data-dir"),
         ("doctor --data-dir {there}/file/data", ""),
         ("simulate --out {there}/file/out --seeds 1", ""),
     ],

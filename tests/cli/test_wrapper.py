@@ -283,7 +283,7 @@ def test_the_signal_that_a_program_ends_by_can_be_named_and_comes_after_the_drai
             provider.send(sent)
             ended = provider.finish()
 
-        assert "Drained: seen by 1 of 1 watchers" in ended.err
+        assert "Drained, confirmed by 1 of 1 watchers" in ended.err
         assert ended.code == 128 + signal.SIGQUIT
 
 
@@ -318,7 +318,7 @@ def test_a_program_that_is_slow_to_start_is_registered_when_it_has(
     world: World, server: str, registry: BlockingRegistry, program: Program
 ) -> None:
     with world.running(*program.arguments("late", "late"), server=server) as provider:
-        provider.wait_for_error("it is registered once something does")
+        provider.wait_for_error("will be registered once the port is open")
         assert ids(registry, "late") == []
         Path(f"{program.report}.listen").touch()
         ready(provider, program, "late")

@@ -47,4 +47,4 @@ def test_what_is_no_address_is_refused(world: World, servers: str) -> None:
     done = world.run("xds-bootstrap", "--server", servers)
 
     assert done.code == 64
-    assert "is not an address: give host and port" in done.err
+    assert "is not a valid address. Use HOST:PORT" in done.err

@@ -169,8 +169,8 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
     """Enable authentication on an open registry in three steps, without downtime.
 
     \b
-        waypost secure              # authenticate nodes; client tokens are optional
-        waypost allow orders        # repeat for each client listed by 'waypost status'
+        waypost secure              # authenticate nodes, but not yet clients
+        waypost allow orders        # repeat for each client in 'waypost status'
         waypost secure --enforce    # require a token from every client
 
     The first step sends a new cluster secret to the nodes in plaintext. To avoid that, restart each

@@ -1,4 +1,4 @@
-"""The ``waypost audit`` command, which reads and compares audit trails."""
+"""The ``waypost audit`` command, which reads and compares audit logs."""
 
 import contextlib
 import hashlib
@@ -19,7 +19,7 @@ from waypost._protocol.json_views import audit_line_view
 _ASIDE = ("what", "refused")
 
 
-@click.command(short_help="Show the audit trail.")
+@click.command(short_help="Show the audit log.")
 @click.option(
     "--since",
     type=duration,
@@ -34,13 +34,13 @@ _ASIDE = ("what", "refused")
     is_flag=True,
     help="Show the node's access log instead: logins, denied requests and key reads.",
 )
-@click.option("--compare", is_flag=True, help="Check that all nodes have the same audit trail.")
+@click.option("--compare", is_flag=True, help="Check that all nodes have the same audit log.")
 @server_option
 @json_option
 def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) -> int | None:
-    """Show the audit trail of one node.
+    """Show the audit log of one node.
 
-    The trail records every write made with a token. Once authentication is enforced, it records all
+    The audit log records every write made with a token. Once authentication is enforced, it records all
     writes.
 
     \b
@@ -49,7 +49,7 @@ def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) 
     ago_ms = round(since * 1000)
     kind = wire.SIGHTINGS if seen else wire.AUDIT
     work = _compare(ago_ms, server) if compare else _audit(ago_ms, by, kind, server)
-    return run(work, "read the audit trail", server)
+    return run(work, "read the audit log", server)
 
 
 async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
@@ -80,7 +80,7 @@ def _shown(did: dict[str, object]) -> tuple[str, str, str]:
 
 
 async def _compare(ago_ms: int, server: str) -> int:
-    """Report the revisions at which a node's audit trail differs from the majority."""
+    """Report the revisions at which a node's audit log differs from the majority."""
     registry = parse_connection_string(server)
     cluster = await request_cluster(server, wire.ClusterRequest("status"))
     trails: dict[str, dict[int, bytes]] = {}
@@ -91,7 +91,7 @@ async def _compare(ago_ms: int, server: str) -> int:
             # This request makes the node catch up with the log first.
             await request_access(node, wire.AccessRequest("list"))
             trails[member.name] = await _digests(node, ago_ms)
-    # Each node is queried at a slightly different time, so the trails can start at different
+    # Each node is queried at a slightly different time, so the logs can start at different
     # revisions. Compare only the range that they have in common.
     first = max(min(trail, default=0) for trail in trails.values())
     differing: dict[str, list[int]] = {name: [] for name in trails}

@@ -93,7 +93,7 @@ def invite(name: str, server: str) -> int | None:
         elif output.is_for_people():
             echo(
                 f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
-                f"--host ITS_ADDRESS --join '{connection_string}'"
+                f"--host NODE_ADDRESS --join '{connection_string}'"
             )
         else:
             echo(connection_string)

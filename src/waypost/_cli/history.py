@@ -38,6 +38,7 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
     "--since",
     "since_ms",
     type=parse_local_time,
+    metavar="TIME",
     help="Only show changes since this time, such as 2h (ago), 02:50 or 2026-12-24T02:50.",
 )
 @click.option(

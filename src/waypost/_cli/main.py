@@ -150,6 +150,10 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
             sys.stdout.flush()
         return code
     except click.UsageError as error:
+        # Since click 8.2, a group without a subcommand raises an error that carries its help text.
+        if isinstance(error, getattr(click.exceptions, "NoArgsIsHelpError", ())):
+            error.show()
+            return exits.USAGE
         where = error.ctx.command_path if error.ctx else name
         warn(f"{sentence(error.format_message())} See '{where} --help'.")
         return exits.USAGE

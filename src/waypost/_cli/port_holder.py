@@ -71,7 +71,7 @@ def _listening(port: int, proc: Path) -> list[list[str]]:
 
 
 def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    """Return the rows of the given /proc/net tables that have this local port, split into fields."""
+    """Return the /proc/net rows that have this local port, split into fields."""
     found: list[list[str]] = []
     for table in tables:
         with contextlib.suppress(OSError):

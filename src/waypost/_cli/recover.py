@@ -100,8 +100,10 @@ def _row(survivor: "Survivor") -> list[str]:
 def _warnings(recovery: "Recovery") -> list[str]:
     last = recovery.last
     lines = [
-        f"All entries up to {last} will be retained. Entries up to {recovery.surely} are known to "
-        "be committed.",
+        (
+            f"All entries up to {last} will be retained. Entries up to {recovery.surely} are known "
+            "to be committed."
+        ),
         f"Any writes that the missing nodes acknowledged after entry {last} will be lost.",
     ]
     if recovery.last > recovery.surely:

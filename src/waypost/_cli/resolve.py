@@ -57,6 +57,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
     "--at",
     "at_ms",
     type=parse_local_time,
+    metavar="TIME",
     help="Show the instances at a past time, such as 2h (ago), 02:50 or 2026-12-24T02:50.",
 )
 @client_command("resolve {name!r}")

@@ -63,7 +63,7 @@ def test_the_command_line_comes_before_the_environment_and_that_before_the_file(
     ] == ["c", __file__, 8300, False, True, 2, {"dns"}]
     assert (given["limits"].watches, given["members"]["b"]) == (7, "10.0.0.2:8300")
     file.write_text("data-dri = 1")
-    with pytest.raises(click.BadParameter, match=r"'data-dri' is no option.*data-dir"):
+    with pytest.raises(click.BadParameter, match=r"Unknown option 'data-dri'.*data-dir"):
         serve.make_context("serve", [])
 
 

@@ -86,7 +86,7 @@ def by_invites(m: Machines) -> None:
     began = time.monotonic()
     first = Terminal([*m.network.at("a"), *WAYPOST, *m.arguments("a"), "-v"], m.world.env)
     m.callback(first.end)
-    first.wait_for("Ctrl-C stops it.")
+    first.wait_for("Press Ctrl-C to stop.")
     assert "\n  waypost allow orders\n" in first.shown
     invites = [shlex.split(each)[-1] for each in re.findall(r"waypost serve .*", first.shown)]
     others = [m.serve(name, "--join", each, "-v") for name, each in zip("bc", invites, strict=True)]

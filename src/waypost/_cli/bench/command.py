@@ -132,7 +132,7 @@ async def write(
 async def resolve(
     registry: ConnectionString, connections: int, window: int, seconds: float, linearizable: bool
 ) -> Measured:
-    """Benchmark resolving a service with ten instances over the native protocol."""
+    """Benchmark lookups of a ten-instance service."""
     service = "bench-resolve"
     makes = [resolves(service, "linearizable" if linearizable else "default")] * connections
     async with _ten_instances(registry, service):
@@ -185,7 +185,7 @@ async def watch(
 @click.option("--seconds", default=0.5, show_default=True, help="How long to run each policy.")
 @json_option
 def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> None:
-    """Benchmark the load-balancing policies locally, without a registry."""
+    """Benchmark the load-balancing policies, without a registry."""
     records = [
         Record(_instance("bench-pick", n), "passing", 0, "", False, "", 1) for n in range(instances)
     ]

@@ -33,6 +33,7 @@ WARM_UP_S: Final = 0.5
 """How long the load runs before measuring starts, so that connection setup is excluded."""
 WATCHED: Final = "bench-watch"
 _ID_MAX: Final = 0xFFFF_FFFF
+"""The largest frame id, which is a 32-bit field."""
 _VERSION: Final = b"v%08d"
 
 NextRequest = Callable[[], tuple[int, bytes, int]]

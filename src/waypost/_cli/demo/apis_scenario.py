@@ -369,7 +369,7 @@ class _ApisScenario:
     # External tools
 
     async def _run(self, program: str, *arguments: str) -> list[str] | None:
-        """Run a program, show its output and return the lines. Return None if it is not installed."""
+        """Run a program, then show and return its output. Return None if it is not installed."""
         if shutil.which(program) is None:
             return None
         process = await asyncio.create_subprocess_exec(

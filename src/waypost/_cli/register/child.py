@@ -53,7 +53,7 @@ class Program:
 
     @property
     def exit_code(self) -> int:
-        """The exit code as a shell reports it, which is 128 + N for a program killed by signal N."""
+        """The exit code as a shell reports it (128 + N if killed by signal N)."""
         status = self.ended.result()
         return 128 - status if status < 0 else status
 

@@ -400,7 +400,7 @@ class _Provider:
             await asyncio.sleep(RETRY_S)
 
     async def _wind_down(self, registry: waypost.Registry, number: int) -> None:
-        """Drain the instance, stop the program and wait for it. Each further signal skips a wait."""
+        """Drain the instance and stop the program. Each further signal skips one wait."""
         second = asyncio.create_task(self._signals.get())
         if self._registration is not None:
             draining = asyncio.create_task(self._drain(registry, self._registration))
@@ -434,7 +434,7 @@ class _Provider:
             await asyncio.sleep(self._linger_s)
 
     def _report(self, event: str, text: str) -> None:
-        """Print an event. Write errors are ignored, so a closed pipe does not end the registration."""
+        """Print an event, ignoring write errors so that a closed pipe is not fatal."""
         assert self._registration is not None
         with contextlib.suppress(OSError):
             if self._is_json:

@@ -57,7 +57,7 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication, but {host} is reachable "
             "from other machines. Start it as before and run 'waypost secure' first, or add "
-            f"--insecure {_AND_SO}."
+            f"--insecure {_INSECURE_EFFECT}."
         )
     if options["secret_file"] or is_invited:
         return True
@@ -65,13 +65,13 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
         needs = "--secret-file FILE" if options["etcd"] else "--data-dir DIR"
         raise click.UsageError(
             f"{host} is reachable from other machines, so the registry needs a persistent cluster "
-            f"secret. Add {needs}, or add --insecure {_AND_SO}."
+            f"secret. Add {needs}, or add --insecure {_INSECURE_EFFECT}."
         )
     if options["members"]:
         raise click.UsageError(
             "The nodes in --cluster need a shared secret to authenticate each other. Create one "
             "with 'waypost cluster secret > FILE' and add --secret-file FILE on every node, or "
-            f"add --insecure {_AND_SO}."
+            f"add --insecure {_INSECURE_EFFECT}."
         )
     if options["seeds"]:
         raise click.UsageError(
@@ -82,10 +82,10 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     return True
 
 
-_AND_SO = "to let any client read and change everything"
+_INSECURE_EFFECT = "to let any client read and change everything"
 
 
-async def connection_strings_for_others(server: Server, data_dir: str) -> str:
+async def access_hints(server: Server, data_dir: str) -> str:
     """Return example commands for adding services and nodes to a secured registry."""
     node, native = server.node, server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"
@@ -100,12 +100,14 @@ async def connection_strings_for_others(server: Server, data_dir: str) -> str:
     if invites := await _invites(node):
         lines += [
             "",
-            "To tolerate a machine failure, run these commands on two other machines within "
-            "an hour:",
+            (
+                "To tolerate a machine failure, run these commands on two other machines within "
+                "an hour:"
+            ),
         ]
         names = [name for name in "bcd" if name != node.name]
         lines += [
-            f"  waypost serve --name {name}{where} --host ITS_ADDRESS --join '{invite}'"
+            f"  waypost serve --name {name}{where} --host NODE_ADDRESS --join '{invite}'"
             for name, invite in zip(names, invites, strict=False)
         ]
     return "\n".join(lines) + "\n"

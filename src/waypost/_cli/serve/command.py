@@ -27,7 +27,7 @@ import click
 from waypost._cli import exits
 from waypost._cli.options import Word, duration, is_given, with_options
 from waypost._cli.port_holder import bind_error, find_holder
-from waypost._cli.serve.access import connection_strings_for_others, must_be_secured, read_join
+from waypost._cli.serve.access import access_hints, must_be_secured, read_join
 from waypost._cli.serve.config import configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
@@ -424,11 +424,12 @@ async def _print_ready(server: Server, data_dir: str) -> None:
         if status.durable
         else "Data is stored in memory and is lost on restart. Use --data-dir to store it on disk."
     )
+    hints = await access_hints(server, data_dir) if is_secured else _examples(native)
     print(
         f"Waypost is ready: {native} (native), http://{server.http_address}{https} (HTTP)"
         f"{dns}{xds}{nacos}\n"
         f"{keeps}\n"
-        f"\n{await connection_strings_for_others(server, data_dir) if is_secured else _examples(native)}"
+        f"\n{hints}"
         "\nPress Ctrl-C to stop.",
         flush=True,
     )

@@ -83,8 +83,10 @@ class OwnedSync:
                     await self._run_child(access)
                 except (OSError, ValueError) as error:
                     self._warnings = [
-                        f"The sync with {self._arguments[-1]} failed and will be restarted "
-                        f"({error})."
+                        (
+                            f"The sync with {self._arguments[-1]} failed and will be restarted "
+                            f"({error})."
+                        )
                     ]
                     log.error("%s", self._warnings[0])
                     await asyncio.sleep(RESTART_S)

@@ -322,8 +322,8 @@ def test_a_port_that_is_taken_is_named_with_the_option() -> None:
         done = serve("pass", "--xds-port", str(port))
 
     assert done.returncode == 71
-    assert f"cannot listen on 127.0.0.1:{port}" in done.stderr
-    assert "choose another with --xds-port" in done.stderr
+    assert f"Cannot listen on 127.0.0.1:{port}" in done.stderr
+    assert "choose another port with --xds-port" in done.stderr
 
 
 def test_a_api_that_is_closed_is_not_even_imported() -> None:

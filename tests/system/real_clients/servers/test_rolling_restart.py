@@ -74,7 +74,7 @@ def test_no_request_fails_while_every_instance_is_replaced(
 
         def replace_all() -> None:
             for port in ports:
-                assert "Drained: seen by 1 of 1" in running[port].stop().err
+                assert "Drained, confirmed by 1 of 1" in running[port].stop().err
                 stack.enter_context(_instance(world, registry.native, server, port))
 
         responses = asyncio.run(_call_while(replace_all, registry.native))
