@@ -62,7 +62,7 @@ test-clients: $(STAMP)  ## Test with third-party clients and servers
 test-apis: $(STAMP)  ## Test one third-party client per API (the subset that CI runs)
 	$(PYTEST) $(LIGHT) tests/system/real_clients -m "not prove" \
 		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_scenario and grpcio) or (test_clients and py-consul) \
-		or what_java_registers or (follows_a_service_and_survives and java)"
+		or java_instances_are_visible or (follows_a_service_and_survives and java)"
 
 test-deploy: WORKERS = 3
 test-deploy: $(STAMP)  ## Test the servers in docs/deploy.md, the files in deploy/ and the console

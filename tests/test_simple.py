@@ -132,7 +132,7 @@ def test_a_provider_in_one_process_is_found_and_called_from_another(
         provider.stdout.close()
 
 
-def test_what_is_registered_is_found_until_it_is_deregistered(registry: ServiceRegistry) -> None:
+def test_instance_is_found_until_it_is_deregistered(registry: ServiceRegistry) -> None:
     assert registry.get_service("s1") is None
     assert registry.get_services("s1") == []
 

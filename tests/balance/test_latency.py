@@ -71,7 +71,7 @@ def test_the_first_answer_teaches_nothing_about_its_instance() -> None:
     assert bench.ratio(1, 0) == pytest.approx(1, rel=0.1)
 
 
-def test_what_befalls_everybody_makes_nobody_look_worse() -> None:
+def test_pool_wide_slowdown_penalizes_no_instance() -> None:
     bench = Bench(2)
     for elapsed_ms in (20, 1_000, 20):
         for _ in range(100):
@@ -177,7 +177,7 @@ def test_an_answer_faster_than_the_clock_can_tell_costs_something() -> None:
     assert bench.endpoints[0].cost > 0
 
 
-def test_what_comes_back_into_the_pool_is_judged_anew() -> None:
+def test_instance_that_rejoins_the_pool_starts_with_a_neutral_cost() -> None:
     bench = Bench(3)
     bench.latency.replace(bench.endpoints[:2])
     for _ in range(600):

@@ -58,7 +58,7 @@ def test_a_single_one_is_picked() -> None:
         assert pool.pick().id == "i00"
 
 
-def test_nobody_gets_more_than_twice_its_fair_share_however_fast_it_is() -> None:
+def test_fastest_instance_gets_at_most_twice_its_fair_share() -> None:
     pool = Pool("least_response_time", random=Random(1).random, clock=lambda: 0)
     pool.replace([record(f"i{i:02}") for i in range(20)])
     pool.endpoints[7].cost = 1e-9

@@ -117,7 +117,7 @@ def test_a_retry_never_goes_where_it_has_been(policy: str, n: int) -> None:
 
 
 @EVERY_POLICY
-def test_what_was_learnt_survives_a_change_of_the_others(policy: str) -> None:
+def test_endpoint_statistics_survive_a_pool_update(policy: str) -> None:
     pool = pool_of(policy, [record("a"), record("b")])
     a = pool.endpoints[0]
     pool.start(a)

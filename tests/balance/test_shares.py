@@ -67,7 +67,7 @@ def test_at_most_half_are_ejected(policy: str) -> None:
 
 
 @pytest.mark.parametrize("fault", ["failing", "slow"])
-def test_what_happens_to_all_ejects_none(policy: str, fault: str) -> None:
+def test_pool_wide_fault_ejects_no_instance(policy: str, fault: str) -> None:
     consumer = Consumer(policy, "abc")
     consumer.call(5)
     consumer.call(5, **{fault: "abc"})

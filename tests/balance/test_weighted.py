@@ -53,7 +53,7 @@ def test_at_every_step_each_has_had_its_share_within_one(shares: list[int]) -> N
 @given(shares=SMALL)
 @example(shares=[100] + [1] * 100)
 @example(shares=[1, 9, 2])
-def test_nobody_waits_longer_than_twice_its_mean_distance(shares: list[int]) -> None:
+def test_gap_between_turns_is_at_most_twice_the_mean(shares: list[int]) -> None:
     order = lay_out(shares)
     period = len(order)
 

@@ -32,7 +32,7 @@ def admin(world: World, open_server: str) -> str:
     return made.out.strip().removeprefix("WAYPOST=")
 
 
-def test_what_allow_prints_is_all_that_a_service_needs(
+def test_connection_string_from_allow_is_enough_to_connect(
     world: World, admin: str, open_server: str
 ) -> None:
     made = world.run("allow", "orders", server=admin)
@@ -101,7 +101,7 @@ def test_a_token_that_somebody_might_guess_is_refused(world: World, admin: str) 
 
 
 @pytest.mark.parametrize("has_secret", [False, True])
-def test_who_reads_the_data_directory_lets_himself_in_when_every_admin_token_is_lost(
+def test_data_directory_access_recovers_from_lost_admin_tokens(
     world: World, tmp_path: Path, has_secret: bool
 ) -> None:
     secret = tmp_path / "secret"

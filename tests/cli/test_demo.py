@@ -148,7 +148,7 @@ def test_a_demo_of_the_apis_stops_when_its_registry_does(world: World) -> None:
     assert relatives(world) == {}
 
 
-def test_what_a_client_saw_is_counted_from_the_change_and_only_while_it_sees_it() -> None:
+def test_client_view_is_timed_from_the_change_and_only_while_current() -> None:
     output = '{"sees": ["h:1"]}\n{"sees": ["h:2"]}\n{"sees": ["h:1", "h:2"]}\n'
     process = subprocess.Popen(
         [sys.executable, "-c", f"print({output!r}, end='')"],

@@ -72,7 +72,7 @@ def test_a_server_to_forward_to_is_an_address_with_or_without_a_port(
         ("--dns-forward", "10.0.0.1:x"),
     ],
 )
-def test_what_makes_no_sense_is_refused(arguments: tuple[str, str]) -> None:
+def test_invalid_dns_option_is_rejected(arguments: tuple[str, str]) -> None:
     with pytest.raises(click.UsageError) as refused:
         parsed_options(*arguments)
     assert arguments[0] in refused.value.format_message()

@@ -93,7 +93,7 @@ def test_a_member_that_another_does_not_hear_is_named(last_contact_ms: int) -> N
     assert finding.what == "Node a has no contact with b."
 
 
-def test_nobody_who_answers_says_nothing_together() -> None:
+def test_no_cluster_findings_when_no_node_responds() -> None:
     assert judge_together([Seen("a", "h:1", unready_reason="no answer")]) == []
 
 

@@ -321,7 +321,7 @@ def test_a_second_signal_does_not_wait_for_a_stubborn_program(
     assert not is_alive(program.pid)
 
 
-def test_what_the_program_started_ends_with_it(world: World, server: str, program: Program) -> None:
+def test_child_processes_exit_with_the_program(world: World, server: str, program: Program) -> None:
     command = program.arguments("nested", "brief")
     start = command.index("--") + 1
     shell = " ".join(command[start:-1]) + " polite & wait"
@@ -377,7 +377,7 @@ def test_a_program_that_cannot_be_run_is_told(
     assert len(refused.err.splitlines()) == 1
 
 
-def test_what_is_out_of_bounds_is_told_before_the_program_is_started(
+def test_invalid_arguments_are_reported_before_the_program_starts(
     world: World, server: str, program: Program
 ) -> None:
     wrong_address = world.spawn(*program.arguments("web"), server="http://127.0.0.1:8500")

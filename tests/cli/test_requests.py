@@ -72,7 +72,7 @@ def test_a_deregistered_instance_is_gone(
     assert registry.resolve("leaving", health="any").records == ()
 
 
-def test_what_is_not_there_cannot_be_deregistered(
+def test_deregistering_an_unknown_instance_fails(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
     registry.register("staying", id="s1", host="127.1.0.1", port=1, ttl=0)
@@ -147,11 +147,11 @@ def test_a_drain_that_not_everybody_has_seen_is_5(
     assert "did not confirm within 0.3 s" in done.err
 
 
-def test_what_is_not_there_cannot_be_drained(world: World, server: str) -> None:
+def test_draining_an_unknown_instance_fails(world: World, server: str) -> None:
     assert world.run("drain", "nobody", "n1", server=server).code == 1
 
 
-def test_what_was_done_is_told_to_people_in_words(
+def test_drain_and_deregister_print_sentences_on_a_terminal(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
     registry.register("worded", id="w1", host="127.1.0.1", port=1, ttl=0)

@@ -18,7 +18,7 @@ def register(registry: BlockingRegistry, service: str, *ids: str, **more: object
         )
 
 
-def test_what_is_found_is_json_in_a_pipe_with_its_freshness(
+def test_resolve_prints_json_with_freshness_to_a_pipe(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
     register(registry, "orders", "o1", "o2", zone="a", tags=["x"], meta={"k": "v"}, weight=2)
@@ -38,7 +38,7 @@ def test_what_is_found_is_json_in_a_pipe_with_its_freshness(
     assert (first["health"], first["suspect"]) == ("passing", False)
 
 
-def test_what_is_found_is_a_table_on_a_terminal(
+def test_resolve_prints_a_table_on_a_terminal(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
     register(registry, "shown", "s1", "s2", zone="zurich", meta={"markup": "[red]x[/red]"})

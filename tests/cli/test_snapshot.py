@@ -75,7 +75,7 @@ def test_a_saved_snapshot_can_be_looked_into(world: World, saved: Path) -> None:
     assert result.json["snapshot"]["index"] == result.json["contents"]["revision"]
 
 
-def test_what_is_restored_serves_what_was_saved_as_a_cluster_of_its_own(
+def test_restored_snapshot_serves_the_saved_state_as_a_new_cluster(
     world: World, saved: Path, tmp_path: Path
 ) -> None:
     data = tmp_path / "new"
@@ -190,7 +190,9 @@ def test_a_directory_that_is_none_of_a_node_is_refused(world: World, tmp_path: P
     assert "neither a log nor a snapshot" in done.err
 
 
-def test_nobody_there_is_no_answer_and_leaves_no_file(world: World, tmp_path: Path) -> None:
+def test_save_from_an_unreachable_node_fails_and_leaves_no_file(
+    world: World, tmp_path: Path
+) -> None:
     done = world.run("snapshot", "save", str(tmp_path / "x.snap"), "--http", "127.0.0.1:1")
 
     assert done.code == 3

@@ -95,7 +95,7 @@ def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -
     assert len(line.splitlines()) == 1
 
 
-def test_a_stranger_who_asks_for_the_cluster_writes_no_line_of_his_own_into_the_log(
+def test_bootstrap_request_cannot_inject_log_lines(
     world: World,
 ) -> None:
     request = BootstrapRequest(PEER_VERSION, 5, NASTY, "nowhere", [])
@@ -119,7 +119,7 @@ def test_json_means_what_was_written_and_is_not_obeyed_either(text: str) -> None
 
 
 @pytest.mark.parametrize("text", ["größer", "サービス", "👩‍🚀 v2", "שירות", "C:\\x1b", ""])
-def test_what_is_no_command_to_a_terminal_stays_as_it_is(text: str) -> None:
+def test_printable_text_is_not_escaped(text: str) -> None:
     assert visible(text) == text
 
 

@@ -129,7 +129,7 @@ def ready(provider: Running, program: Program, name: str, processes: int = 1) ->
 
 
 @pytest.mark.parametrize("name", ["HUP", "USR1", "USR2", "QUIT", "ALRM", "WINCH", "PWR"])
-def test_what_the_wrapper_is_sent_reaches_the_program_which_goes_on_registered(
+def test_signals_are_forwarded_and_the_program_stays_registered(
     world: World, server: str, registry: BlockingRegistry, program: Program, name: str
 ) -> None:
     service = name.lower()
@@ -170,7 +170,7 @@ def test_a_program_ends_when_its_wrapper_is_killed(
         eventually(lambda: not any(map(is_alive, program.pids())), "for the program to end")
 
 
-def test_what_a_shell_runs_ends_when_the_wrapper_is_killed(
+def test_killing_the_wrapper_ends_a_program_started_by_a_shell(
     world: World, server: str, program: Program
 ) -> None:
     arguments = program.arguments("shell", "simple")
@@ -287,9 +287,7 @@ def test_the_signal_that_a_program_ends_by_can_be_named_and_comes_after_the_drai
         assert ended.code == 128 + signal.SIGQUIT
 
 
-def test_what_a_program_orphans_leaves_no_zombies(
-    world: World, server: str, program: Program
-) -> None:
+def test_orphaned_processes_are_reaped(world: World, server: str, program: Program) -> None:
     arguments = program.arguments("init", "orphans")
     with world.running(*arguments, server=server) as provider:
         ready(provider, program, "init", processes=6)

@@ -43,7 +43,7 @@ def test_several_nodes_are_one_target_where_they_can_be(
 
 
 @pytest.mark.parametrize("servers", ["", "10.0.0.1:http", ":8502", "10.0.0.1:0", "a,,b"])
-def test_what_is_no_address_is_refused(world: World, servers: str) -> None:
+def test_invalid_server_address_is_rejected(world: World, servers: str) -> None:
     done = world.run("xds-bootstrap", "--server", servers)
 
     assert done.code == 64

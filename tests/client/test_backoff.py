@@ -73,5 +73,5 @@ def test_a_node_that_sheds_load_or_cannot_write_is_not_left() -> None:
     assert not left
 
 
-def test_who_sheds_load_says_how_long_to_wait() -> None:
+def test_backoff_honors_retry_after() -> None:
     assert retry().failed(Overloaded("too many", retry_after=3.0), 0) == 3000

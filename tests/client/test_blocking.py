@@ -168,7 +168,7 @@ def test_closing_deregisters_and_closing_twice_does_nothing(
     other.close()
 
 
-def test_what_is_wrong_is_refused_in_the_callers_thread(
+def test_invalid_arguments_raise_in_the_calling_thread(
     registry: waypost.BlockingRegistry,
 ) -> None:
     with pytest.raises(Invalid, match="port"):

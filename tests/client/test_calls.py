@@ -171,7 +171,7 @@ def test_when_all_have_hung_the_first_that_answers_does_not_get_all_calls(
 
 
 @SEEDS
-def test_who_gives_up_early_and_often_still_calls_everybody(
+def test_frequent_early_cancellations_do_not_starve_an_instance(
     loop: asyncio.AbstractEventLoop, seed: int
 ) -> None:
     rng = Random(f"not the policy's {seed}")

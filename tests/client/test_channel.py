@@ -273,7 +273,7 @@ async def test_a_lost_connection_is_replaced_by_one_to_another_node() -> None:
         assert second.address == nodes[1].address
 
 
-async def test_who_is_not_patient_hears_at_once_that_nobody_answers() -> None:
+async def test_connecting_fails_fast_if_no_node_was_ever_reachable() -> None:
     async with scripted() as node:
         dead = node.address
     channel = opened(Ear(), dead)
@@ -285,7 +285,7 @@ async def test_who_is_not_patient_hears_at_once_that_nobody_answers() -> None:
         await channel.close()
 
 
-async def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> None:
+async def test_patient_connect_waits_for_a_previously_reachable_registry() -> None:
     async with scenario(1) as (channel, _, nodes):
         await channel.connected()
         nodes[0].responders.pop(wire.HELLO)  # from now on nobody is welcomed

@@ -18,7 +18,7 @@ def of(*checks: Check, host: str = "10.0.0.1") -> list[tuple[str, str, str]]:
     return [(each.id, each.kind, each.target) for each in complete_checks(checks, host, 8080)]
 
 
-def test_what_is_said_relative_to_the_instance_is_at_its_host_and_port() -> None:
+def test_relative_check_target_uses_the_instance_host_and_port() -> None:
     assert of(
         Check(http="/health"),
         Check(http=":9000/health"),
@@ -86,7 +86,7 @@ def test_seconds_and_all_other_fields_reach_the_registry() -> None:
         ([Check(tcp=True, id="a"), Check(http="/", id="a")], "check.id"),
     ],
 )
-async def test_what_is_out_of_bounds_is_refused_before_anything_is_asked(
+async def test_invalid_check_is_rejected_before_any_request(
     checks: list[Check], field: str
 ) -> None:
     async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:

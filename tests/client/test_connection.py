@@ -141,7 +141,7 @@ async def test_a_broken_connection_fails_all_that_is_under_way() -> None:
         assert str(node.address) in str(errors[0])
 
 
-async def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
+async def test_requests_beyond_the_in_flight_limit_wait() -> None:
     async with scenario() as (node, connection):
         tasks = [
             asyncio.create_task(connection.request(wire.STATUS)) for _ in range(UNDER_WAY_MAX + 5)

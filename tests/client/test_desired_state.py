@@ -33,7 +33,7 @@ def held(incarnation: int = 5) -> tuple[DesiredState, DesiredInstance]:
     return registrations, wanted
 
 
-def test_what_is_wanted_is_due_once() -> None:
+def test_new_registration_is_due_once() -> None:
     registrations = DesiredState()
     registrations.add(desired())
 
@@ -74,7 +74,7 @@ HERE = {("orders", "o1"): 5}
 
 
 @pytest.mark.parametrize("holds", [None, {}, {("orders", "o1"): 4}, {("orders", "o2"): 5}])
-def test_what_the_session_does_not_hold_any_more_is_due_again_with_its_incarnation(
+def test_registration_missing_from_the_session_is_resent_with_its_incarnation(
     holds: dict[tuple[str, str], int] | None,
 ) -> None:
     registrations, wanted = held(incarnation=5)
@@ -87,7 +87,7 @@ def test_what_the_session_does_not_hold_any_more_is_due_again_with_its_incarnati
     assert wanted.state == "registered"
 
 
-def test_what_the_session_holds_is_not_due_again() -> None:
+def test_registration_held_by_the_session_is_not_resent() -> None:
     registrations, _ = held(incarnation=5)
 
     registrations.attached(9, HERE)
@@ -107,7 +107,7 @@ def test_a_permanent_instance_is_due_again_only_when_the_registry_has_lost_its_d
     assert len(registrations.due()) == 1
 
 
-def test_what_is_under_way_when_the_session_is_attached_stays_under_way() -> None:
+def test_in_flight_registration_stays_in_flight_when_the_session_attaches() -> None:
     registrations = DesiredState()
     registrations.add(desired())
     (due,) = registrations.due()
@@ -189,7 +189,7 @@ def test_a_superseded_registration_stands_down_and_never_speaks_again() -> None:
     assert registrations.due() == []
 
 
-def test_who_hears_of_a_newer_one_before_its_own_answer_stands_down_with_that() -> None:
+def test_superseded_notice_before_the_response_takes_effect_on_completion() -> None:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     (due,) = registrations.due()
@@ -200,7 +200,7 @@ def test_who_hears_of_a_newer_one_before_its_own_answer_stands_down_with_that() 
     assert (wanted.state, type(wanted.error)) == ("superseded", Superseded)
 
 
-def test_who_registers_an_id_anew_is_not_ended_by_news_of_its_earlier_life() -> None:
+def test_superseded_notice_for_an_older_incarnation_is_ignored() -> None:
     registrations, wanted = held(12)
 
     assert registrations.superseded(Holding("orders", "o1", 9)) is None
@@ -279,7 +279,7 @@ def test_the_same_id_is_not_registered_twice_by_one_client() -> None:
         registrations.add(desired())
 
 
-def test_what_has_left_cannot_be_altered() -> None:
+def test_deregistered_instance_cannot_be_updated() -> None:
     registrations, wanted = held()
     registrations.leave(wanted)
 
@@ -288,7 +288,7 @@ def test_what_has_left_cannot_be_altered() -> None:
 
 
 @given(st.data())
-def test_whatever_goes_wrong_the_registry_ends_up_with_what_is_wanted(data: st.DataObject) -> None:
+def test_registry_converges_to_the_desired_state_despite_failures(data: st.DataObject) -> None:
     """Answers are lost, sessions end, and what is under way is said again until it is answered."""
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)

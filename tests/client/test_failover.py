@@ -69,7 +69,7 @@ def test_the_wait_doubles_up_to_its_cap() -> None:
     assert set(waits[8:]) == {BACKOFF.cap_ms - 1}
 
 
-def test_who_has_a_short_lease_waits_no_longer_than_it_can_afford() -> None:
+def test_short_lease_caps_the_reconnect_delay() -> None:
     failover = Failover([A], almost_one)
     failover.hurry(300)
 
@@ -145,7 +145,7 @@ def test_a_move_by_choice_makes_that_address_the_current_one() -> None:
     assert set(failover.others) == {A, B, C}
 
 
-def test_what_is_learned_is_tried_too_and_what_was_given_stays() -> None:
+def test_discovered_addresses_are_tried_along_with_configured_ones() -> None:
     failover = Failover([A], almost_one)
 
     assert failover.learn([A, B, C]) == [B, C]
@@ -168,7 +168,7 @@ def test_learning_changes_nothing_about_where_the_client_is() -> None:
     assert failover.next().address == here
 
 
-def test_who_learned_the_same_from_one_address_goes_on_at_different_ones() -> None:
+def test_clients_with_the_same_seed_address_fail_over_to_different_nodes() -> None:
     random = Random(7)
     nexts = []
     for _ in range(300):

@@ -43,7 +43,7 @@ def kind_and_id(changes: Change) -> tuple[str, str]:
     return changes.kind, changes.record.instance.id
 
 
-async def test_what_was_applied_is_confirmed_once_per_turn() -> None:
+async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
     async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, request = await begun(node)
@@ -278,7 +278,7 @@ async def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_out
         assert [instance.id for instance in orders.instances] == ["o1"]
 
 
-async def test_who_reads_a_change_finds_it_in_every_view() -> None:
+async def test_every_view_is_updated_before_a_change_is_delivered() -> None:
     async with scenario() as (registry, node):
         watch = registry.watch("orders")
         orders = registry.service("orders")

@@ -135,7 +135,7 @@ def that_the_registry_signed_for_another_purpose() -> x509.Certificate:
         (that_the_registry_signed_for_another_purpose, "no certificate of a node"),
     ],
 )
-async def test_nobody_takes_a_nodes_place_with_a_certificate(
+async def test_forged_node_certificate_is_rejected(
     tmp_path: Path, certificate: Callable[[], x509.Certificate], why: str
 ) -> None:
     async with attacking(shows(tmp_path, certificate())) as attacker:
@@ -143,7 +143,7 @@ async def test_nobody_takes_a_nodes_place_with_a_certificate(
         assert not attacker.received
 
 
-async def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_its_key(
+async def test_stolen_node_certificate_without_its_key_is_rejected(
     tmp_path: Path,
 ) -> None:
     node = ec.generate_private_key(ec.SECP256R1())
@@ -178,7 +178,7 @@ async def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path
         assert not attacker.received
 
 
-async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_cannot_repeat_it(
+async def test_relaying_attacker_cannot_read_the_token_or_replay_the_handshake(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "secret").write_text(SECRET)

@@ -323,7 +323,7 @@ async def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
         ({"port": 1, "id": "-x"}, "id"),
     ],
 )
-async def test_what_is_out_of_bounds_is_refused_before_anything_is_sent(
+async def test_invalid_registration_is_rejected_before_it_is_sent(
     address: str, given: dict[str, object], field: str
 ) -> None:
     async with scenario(address) as registry:
@@ -367,7 +367,9 @@ async def test_the_same_id_is_taken_over_by_who_registers_it_last_and_the_other_
     assert "stands down" in caplog.text
 
 
-async def test_who_is_superseded_hears_of_it_unasked_and_drains_nobody(address: str) -> None:
+async def test_superseded_registration_is_notified_and_cannot_drain_its_successor(
+    address: str,
+) -> None:
     async with scenario(address) as registry:
         older = await registry.register("r30", port=1, id="one")
         async with waypost.connect(address, cache_dir=None) as other:

@@ -102,7 +102,7 @@ async def test_a_write_that_is_safe_to_repeat_is_repeated() -> None:
         assert len(here.peers) == 2
 
 
-async def test_what_was_tried_is_told() -> None:
+async def test_error_reports_the_failed_attempts() -> None:
     async with scenario(timeout=0.3) as (registry, here, _):
         here.responders[wire.RESOLVE] = no_leader
 
@@ -131,7 +131,7 @@ async def test_a_registry_that_asks_for_more_time_than_there_is_is_not_waited_fo
         assert asyncio.get_running_loop().time() - began < 4
 
 
-async def test_what_is_wrong_is_not_asked_twice() -> None:
+async def test_invalid_request_is_not_retried() -> None:
     def invalid(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, "invalid", "no", field="service")
 

@@ -110,7 +110,7 @@ async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
         reading.cancel()
 
 
-async def test_who_dies_while_the_registry_is_away_is_told_as_gone(
+async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.5)

@@ -25,7 +25,7 @@ async def written(directory: Path, *services: str, registry: str = "r:1") -> Non
     await cache.close()
 
 
-async def test_what_one_process_knew_another_one_recalls(tmp_path: Path) -> None:
+async def test_cache_written_by_one_process_is_read_by_another(tmp_path: Path) -> None:
     await written(tmp_path / "made", "orders")
 
     recalled = ServiceCache(tmp_path / "made", "r:1").recall("orders")
@@ -112,7 +112,7 @@ async def test_a_service_that_is_too_large_is_not_kept(
     assert "at most 20" in caplog.text
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_cache, "REMEMBERED_MAX", 2)
     cache = ServiceCache(None, "r:1")
     for service in "abc":

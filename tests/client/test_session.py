@@ -64,7 +64,7 @@ async def test_the_session_is_attached_before_anything_is_registered_under_it() 
         assert register.session == attach.session
 
 
-async def test_who_only_watches_attaches_no_session() -> None:
+async def test_watch_only_client_attaches_no_session() -> None:
     async with scenario() as (registry, nodes):
         registry.watch("orders")
         await registry._channel.connected()
@@ -114,7 +114,7 @@ async def test_a_registry_that_still_has_what_was_registered_is_told_nothing_aga
 
 
 @pytest.mark.parametrize("lost", [[], [("orders", "o2", 6)]], ids=["gone", "another life of it"])
-async def test_what_the_registry_lost_meanwhile_is_registered_again_and_nothing_else(
+async def test_reconnect_registers_only_the_instances_that_the_registry_lost(
     lost: list[tuple[str, str, int]],
 ) -> None:
     async with scenario() as (registry, nodes):
@@ -420,9 +420,7 @@ async def test_a_node_that_does_not_know_the_session_here_is_told_of_it_again() 
             await nodes[0].expect(wire.ATTACH)
 
 
-async def test_what_an_event_loop_that_stands_still_serves_is_critical_until_it_turns_again() -> (
-    None
-):
+async def test_instance_is_critical_while_its_event_loop_is_blocked() -> None:
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, id="served")
         await registry.register("orders", port=2, id="permanent", ttl=0)

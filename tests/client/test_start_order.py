@@ -84,7 +84,7 @@ def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there
         assert first_change(port, "orders").record.instance.host == "127.1.0.1"
 
 
-async def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_returns(
+async def test_register_with_wait_succeeds_when_the_registry_starts_late(
     port: int,
 ) -> None:
     async with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
@@ -96,7 +96,7 @@ async def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_r
             assert (await registering).state == "registered"
 
 
-def test_who_waits_in_vain_is_told_and_nothing_is_registered_later(port: int) -> None:
+def test_register_that_times_out_raises_and_is_not_retried_later(port: int) -> None:
     with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
         for wait in (0, 0.1):
             with pytest.raises(Unavailable, match="connection refused"):

@@ -36,7 +36,7 @@ def test_changes_are_told_as_they_come() -> None:
     assert view.records["orders", "a"] is slow
 
 
-def test_what_was_told_before_is_not_told_again() -> None:
+def test_already_applied_changes_are_not_reported_again() -> None:
     view = seen(record("a"), revision=5)
 
     assert view.apply(5, [change(4, "down", record("a")), change(5, "up", record("b"))]) == []
@@ -96,7 +96,7 @@ def test_a_registry_that_lost_its_data_takes_nobody_down_at_once() -> None:
     assert set(view.records) == {("orders", "a"), ("orders", "b")}
 
 
-def test_who_returns_to_a_registry_that_lost_its_data_was_never_gone() -> None:
+def test_instance_that_returns_after_data_loss_causes_no_change() -> None:
     view = seen(record("a"), record("b"), revision=100, cluster="c1")
     view.replace("c2", 1, [record("a", revision=1)])
 
@@ -107,7 +107,7 @@ def test_who_returns_to_a_registry_that_lost_its_data_was_never_gone() -> None:
     assert view.records["orders", "b"].revision == 2
 
 
-def test_who_does_not_return_in_time_is_told_as_gone() -> None:
+def test_instance_that_does_not_return_in_time_is_reported_down() -> None:
     view = seen(record("a"), record("b"), revision=100, cluster="c1")
     view.replace("c2", 1, [record("a")])
 
@@ -115,7 +115,7 @@ def test_who_does_not_return_in_time_is_told_as_gone() -> None:
     assert view.lapse() == []
 
 
-def test_who_returns_changed_is_told_as_changed() -> None:
+def test_instance_that_returns_modified_is_reported_changed() -> None:
     view = seen(record("a"), revision=100, cluster="c1")
     view.replace("c2", 1, [])
 
@@ -124,7 +124,7 @@ def test_who_returns_changed_is_told_as_changed() -> None:
     assert kinds(changes) == [("changed", "a")]
 
 
-def test_who_leaves_a_registry_that_lost_its_data_is_told_once() -> None:
+def test_instance_that_leaves_after_data_loss_is_reported_down_once() -> None:
     view = seen(record("a"), revision=100, cluster="c1")
     view.replace("c2", 1, [])
 
@@ -134,7 +134,7 @@ def test_who_leaves_a_registry_that_lost_its_data_is_told_once() -> None:
     assert kinds(changes) == [("down", "a")]
 
 
-def test_what_is_on_disk_is_taken_only_while_nothing_is_known() -> None:
+def test_disk_cache_is_loaded_only_into_an_empty_view() -> None:
     view = View()
 
     assert kinds(view.load("c1", [record("a")], "disk")) == [("up", "a")]
@@ -194,7 +194,9 @@ class Registry:
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_whatever_the_connections_do_the_user_hears_a_true_story_once(data: st.DataObject) -> None:
+def test_reported_changes_reproduce_the_registry_state_across_reconnects(
+    data: st.DataObject,
+) -> None:
     """What the user makes of nothing but what it was told is the registry's state in the end."""
     registry = Registry("c1")
     view = View()

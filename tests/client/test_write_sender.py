@@ -80,7 +80,7 @@ async def test_writes_of_one_turn_travel_in_one_frame_and_are_answered_by_positi
     ],
     ids=["lost", "timed out", "refused", "overloaded"],
 )
-async def test_what_was_not_answered_is_said_again_as_the_same_write(
+async def test_unanswered_write_is_retried_unchanged(
     respond: Callable[[Peer, int], None],
 ) -> None:
     async with scenario() as (registry, here, _):

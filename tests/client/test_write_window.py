@@ -22,7 +22,7 @@ def put(into: WriteWindow[int], tokens: int) -> None:
         into.put(msgspec.msgpack.encode(token), token)
 
 
-def test_what_is_put_together_travels_together_in_order() -> None:
+def test_queued_commands_are_sent_in_order_in_one_batch() -> None:
     made = writes()
     put(made, 3)
 
@@ -49,7 +49,7 @@ def test_a_batch_keeps_its_id_until_it_is_answered() -> None:
     assert second.id > first.id
 
 
-def test_what_is_too_much_for_one_frame_becomes_several() -> None:
+def test_oversized_batch_is_split_into_several_frames() -> None:
     made = writes()
     for token in range(4):
         made.put(b"\xc4" + bytes(300_000), token)
@@ -80,7 +80,7 @@ def test_while_the_window_is_full_what_comes_waits_and_then_travels_together() -
     assert len(batch.tags) == 5
 
 
-def test_what_nobody_waits_for_is_not_sent_and_holds_nothing_up() -> None:
+def test_abandoned_writes_are_dropped_and_free_the_window() -> None:
     made = writes()
     for _ in range(WRITES_PER_CLIENT + 1):
         put(made, 1)

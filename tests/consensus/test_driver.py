@@ -157,7 +157,7 @@ def test_while_a_state_is_loaded_entries_and_answers_wait_and_nothing_else_does(
     assert world.member.notifications == [5, 6, 7]
 
 
-def test_what_an_answer_leads_to_does_not_overtake_what_waits() -> None:
+def test_follow_up_steps_do_not_overtake_queued_steps() -> None:
     world = World()
     world.run(step(restore=5), step(6, reads=((-1, 6),)), step(7))
     world.then.append(step(8))
@@ -190,7 +190,7 @@ def test_after_an_entry_that_cannot_be_applied_nothing_is_done() -> None:
     assert (world.driver.applied, world.member.notifications) == (1, [1])
 
 
-def test_what_says_nothing_is_counted_and_not_applied() -> None:
+def test_noop_entry_is_counted_but_not_applied() -> None:
     world = World()
     noop = Step(entries=(encode(1, BALLOT, KIND_NOOP, b"", 0),))
     assert world.run(noop, step(2)) == ["apply 2 for 0"]

@@ -76,7 +76,7 @@ def test_every_threat_names_a_test_that_exists() -> None:
     assert [name for name in named if f"def {name}(" not in tests] == []
 
 
-def test_nobody_is_told_to_install_what_no_index_has() -> None:
+def test_no_text_suggests_installing_from_a_package_index() -> None:
     reported = re.compile(r"pip install '?waypost\b")
     sources = [*(ROOT / "src").rglob("*.py"), *(ROOT / page for page in (*PAGES, "README.md"))]
 

@@ -69,7 +69,7 @@ async def test_a_post_is_repeated_where_its_user_allows_it(name: str) -> None:
         assert (await call("POST", "http://orders/search/save", b"body")).status == 503
 
 
-async def test_what_was_never_sent_goes_to_another_instance_with_its_whole_body(name: str) -> None:
+async def test_unsent_request_is_retried_on_another_instance_with_its_whole_body(name: str) -> None:
     async with (
         replicas(count=1, dead=4) as there,
         caller(name, there.balancer(policy="round_robin")) as call,

@@ -62,7 +62,7 @@ def test_no_error_shows_a_token(text: str) -> None:
     assert TOKEN not in str(caught.value)
 
 
-def test_what_is_printed_of_a_connection_string_shows_no_token() -> None:
+def test_printed_connection_string_omits_the_token() -> None:
     text = f"{TOKEN}@a:1"
 
     assert without_token(text) == "a:1"

@@ -46,7 +46,7 @@ def test_a_users_own_token_may_be_random_digits(token: str) -> None:
 @pytest.mark.parametrize(
     "token", ["", "hunter2", "correct-horse-battery-staple-and-more", "0" * 64]
 )
-def test_what_somebody_might_guess_is_refused_with_the_command_that_makes_a_token(
+def test_guessable_token_is_rejected_with_a_command_to_generate_one(
     token: str,
 ) -> None:
     with pytest.raises(Invalid, match="openssl rand -hex 32") as caught:

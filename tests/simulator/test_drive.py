@@ -39,7 +39,7 @@ def submit(drive: MemoryDrive, write: Write) -> None:
     drive.pending.append(write)
 
 
-def test_what_was_synced_survives_a_power_loss_on_both_drives() -> None:
+def test_synced_writes_survive_a_power_loss_on_both_drives() -> None:
     log = entries(6)
     for seed in range(30):
         for drive in drives(seed):
@@ -56,7 +56,7 @@ def test_what_was_synced_survives_a_power_loss_on_both_drives() -> None:
             assert drive.durable.last == drive.newest.last == len(boot.entries)
 
 
-def test_what_was_not_written_yet_is_gone() -> None:
+def test_unwritten_entries_are_lost_in_a_power_loss() -> None:
     log = entries(2)
     for drive in drives(1):
         drive.boot()

@@ -231,7 +231,7 @@ def test_a_provider_is_named_by_whatever_the_test_has_at_hand(
             assert registry.get_service("orders") is not None, "the last resort"
 
 
-def test_who_is_not_there_cannot_be_silenced(waypost_registry: TemporaryRegistry) -> None:
+def test_unknown_instance_cannot_be_silenced(waypost_registry: TemporaryRegistry) -> None:
     with connected() as [client]:
         provide(client, 1)
 
@@ -291,7 +291,7 @@ def test_a_change_has_reached_every_consumer_when_the_registry_has_settled(
             assert picked(orders) == expected
 
 
-def test_what_does_not_come_is_told_with_what_is_there(
+def test_wait_for_timeout_lists_the_registered_instances(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     with connected() as [provider]:

@@ -56,7 +56,7 @@ def test_leadership_goes_to_members_only(engine: str) -> None:
 
 
 @both
-def test_what_a_stranger_promises_makes_nobody_a_leader(engine: str) -> None:
+def test_promise_from_a_non_member_is_ignored(engine: str) -> None:
     core = core_of(engine, Boot(HardState(Ballot(1, 2, 3), Ballot(1, 0, 0))))
     core.tick(core.deadline)
     promise = Promise(core.status.ballot, True, True, Ballot(1, 0, 0), 0)
@@ -68,7 +68,7 @@ def test_what_a_stranger_promises_makes_nobody_a_leader(engine: str) -> None:
 
 
 @both
-def test_nobody_follows_a_leader_of_another_epoch(engine: str) -> None:
+def test_leader_of_another_epoch_is_ignored(engine: str) -> None:
     core = core_of(engine)
     append = Append(Ballot(2, 1, 2), 0, NO_BALLOT, (), 0, 1, 0, True, 0, 0)
 

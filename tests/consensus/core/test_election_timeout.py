@@ -37,7 +37,7 @@ def test_an_outage_teaches_nothing() -> None:
     assert timeout.limit == T
 
 
-def test_what_was_not_seen_again_is_forgotten() -> None:
+def test_old_pauses_stop_extending_the_timeout() -> None:
     timeout = ElectionTimeout(T)
     timeout.note_pause(100, 1_000)
 

@@ -37,7 +37,7 @@ def tuple_of(ballot: Ballot) -> tuple[int, int, int]:
 
 
 @given(U64, BALLOTS, st.integers(0, LOCAL_KINDS - 1), st.binary(max_size=300), U32)
-def test_what_was_encoded_is_read_back(
+def test_entry_round_trips(
     index: int, ballot: Ballot, kind: int, payload: bytes, prev: int
 ) -> None:
     entry = encode(index, ballot, kind, payload, prev)
@@ -129,7 +129,7 @@ def test_ballots_are_ordered_by_epoch_then_round_then_node() -> None:
     assert [tuple_of(ballot) for ballot in sorted(mixed)] == sorted(map(tuple_of, mixed))
 
 
-def test_what_is_reserved_is_zero_until_a_newer_version_says_otherwise() -> None:
+def test_entry_with_nonzero_reserved_bytes_is_rejected() -> None:
     frame = bytearray(encode(1, BALLOT, KIND_BATCH, b"", 0).frame)
     frame[14] = 1
     frame[:4] = zlib.crc32(frame[4:48]).to_bytes(4, "little")

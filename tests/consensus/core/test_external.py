@@ -38,7 +38,7 @@ def drain(core: ExternalCore) -> list[Ready]:
     return found
 
 
-def test_what_the_external_log_brings_is_committed_and_written_and_answers_who_asked() -> None:
+def test_external_entries_are_committed_and_written_and_complete_proposals() -> None:
     core = started()
     core.propose(1, b"mine", 40)
     (request,) = core.take_requests()
@@ -63,7 +63,7 @@ def test_every_member_makes_the_same_log_of_it() -> None:
     assert [each.frame for each in one] == [each.frame for each in other]
 
 
-def test_what_was_proposed_and_is_not_in_the_log_by_the_seal_never_will_be() -> None:
+def test_proposals_missing_from_the_log_at_the_seal_are_lost() -> None:
     core = started()
     core.propose(1, b"too late", 40)
     core.take_requests()
@@ -87,7 +87,7 @@ def test_an_entry_that_does_not_follow_is_refused() -> None:
         core.entry(1, 3, KIND_BATCH, b"after the end")
 
 
-def test_what_nobody_takes_to_the_log_is_refused_after_a_while() -> None:
+def test_requests_not_submitted_to_the_log_time_out() -> None:
     core = started()
     core.propose(5, b"x", 40)
     core.read(5, 41)
@@ -98,7 +98,7 @@ def test_what_nobody_takes_to_the_log_is_refused_after_a_while() -> None:
     assert ready.reads_failed == (41,)
 
 
-def test_what_rotted_here_is_cut_and_taken_from_the_external_log_again() -> None:
+def test_corrupt_entries_are_truncated_and_refetched_from_the_external_log() -> None:
     two = encode(2, Ballot(2, 1, 0), KIND_BATCH, b"a", SEAL.chain)
     three = encode(3, Ballot(2, 1, 0), KIND_BATCH, b"b", two.chain)
     rotten = Boot(HARD, entries=(SEAL, two, three), faulty=(3,), epoch=EPOCH)

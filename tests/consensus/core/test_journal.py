@@ -30,7 +30,7 @@ def test_a_write_takes_all_that_came_since_the_last_one() -> None:
     assert journal.take(0, 0) is None
 
 
-def test_what_was_cut_while_it_was_written_never_counts_as_durable() -> None:
+def test_entries_truncated_during_a_write_never_count_as_durable() -> None:
     log, journal = started()
     put(log, b"old")
     put(log, b"old")
@@ -49,7 +49,7 @@ def test_what_was_cut_while_it_was_written_never_counts_as_durable() -> None:
     assert journal.durable == 2
 
 
-def test_what_was_never_handed_out_is_cut_without_a_word_to_the_disk() -> None:
+def test_truncating_unwritten_entries_needs_no_disk_write() -> None:
     log, journal = started()
     put(log)
     log.truncate(1)

@@ -19,7 +19,7 @@ def test_any_two_majorities_have_a_member_in_common(members: int) -> None:
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
-def test_what_a_quorum_reached_is_reached_by_so_many_and_no_more_is(values: list[int]) -> None:
+def test_reached_returns_the_highest_value_that_a_quorum_has(values: list[int]) -> None:
     quorum = majority(len(values))
 
     found = reached(values, quorum)

@@ -99,7 +99,7 @@ def test_a_first_leader_does_not_lead_its_first_ballot_again_after_a_restart() -
 
 
 @pytest.mark.parametrize(("old", "new"), [("raft", "paxos"), ("paxos", "raft")])
-def test_whoever_knows_of_an_epoch_tells_its_first_leader(old: str, new: str) -> None:
+def test_first_leader_is_notified_of_its_epoch_without_a_timeout(old: str, new: str) -> None:
     cluster = clustered(old, 1, 2, 3)
     cluster.run(200)
     change = cluster.change(1, new, 1, 2, 3, first_leader=2)
@@ -138,7 +138,7 @@ def test_an_old_leader_serves_no_read_after_a_second_one_has_committed_the_seal(
     assert [kind for kind, _ in cluster.kinds].count(KIND_SEAL) == 1
 
 
-def test_what_an_old_leader_left_behind_the_seal_never_wins_in_the_next_epoch() -> None:
+def test_entries_after_the_seal_never_commit_in_the_next_epoch() -> None:
     cluster = clustered("raft", 3, 1, 2)
     cluster.cut_off(3)
     for n in range(6):
@@ -214,7 +214,7 @@ def test_a_member_whose_disk_forgot_makes_no_majority_of_the_next_epoch(engine: 
         cluster.change(leader, engine, leader, nid)
 
 
-def test_what_a_node_said_before_it_was_a_member_counts_no_more() -> None:
+def test_progress_reported_before_membership_is_discarded() -> None:
     cluster = clustered("local", 1)
     cluster.add(2)
     cluster.nodes[2].member.peer_connected(cluster.now, 1)

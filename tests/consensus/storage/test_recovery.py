@@ -460,7 +460,7 @@ def test_accepted_loss_cuts_a_suspect_tail() -> None:
     assert frames(opened(scene.disk)[1]) == scene.frames_before(2)
 
 
-def test_what_is_faulty_or_suspect_stays_so_over_restarts() -> None:
+def test_faulty_and_suspect_marks_survive_restarts() -> None:
     scene = Scene()
     scene.disk.flip(scene.file, scene.entry_at(0, 0) + 10)
     scene.disk.flip(scene.file, scene.entry_at(0, 1) + HEADER_BYTES + 5)

@@ -294,7 +294,7 @@ def test_every_start_copies_the_newest_segment_into_a_new_file() -> None:
     assert frames(opened(disk)[1]) == scribe.states[-1].frames
 
 
-def test_what_a_failed_fsync_left_in_the_cache_is_durable_after_the_start_or_gone() -> None:
+def test_entries_read_after_a_failed_fsync_are_durable() -> None:
     disk, scribe, wal = written(2)
     disk.fail("sync")
     with pytest.raises(Exception, match="failed"):

@@ -44,9 +44,7 @@ def newest(disk: SimDisk) -> tuple[SnapshotMeta, list[bytes]] | None:
 
 
 @given(st.lists(st.binary(min_size=1, max_size=200), max_size=6), st.booleans())
-def test_what_was_written_is_read_back_after_a_power_loss(
-    chunks: list[bytes], is_seal: bool
-) -> None:
+def test_finished_snapshot_survives_a_power_loss(chunks: list[bytes], is_seal: bool) -> None:
     disk = SimDisk()
     snap = SnapshotMeta(9, BALLOT, KIND_SEAL if is_seal else KIND_BATCH, 0xFFFFFFFF)
     writer = stored(disk).begin(snap, EPOCH)

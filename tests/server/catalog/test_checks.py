@@ -144,7 +144,7 @@ def test_a_provider_that_finds_itself_worse_is_believed(feed: Feed) -> None:
     assert change_summary(feed) == [("changed", "warning", "check 'http' is warning")]
 
 
-def test_what_a_provider_says_while_a_check_is_critical_is_remembered(feed: Feed) -> None:
+def test_health_declared_during_a_critical_check_applies_after_recovery(feed: Feed) -> None:
     feed.one(put(status="critical"))
 
     feed.one(SetHealth("orders", "i-1", "warning", "half the pool"))
@@ -154,7 +154,7 @@ def test_what_a_provider_says_while_a_check_is_critical_is_remembered(feed: Feed
     assert change_summary(feed) == [("changed", "warning", "half the pool")]
 
 
-def test_whoever_is_drained_stays_so_whatever_its_checks_find(feed: Feed) -> None:
+def test_draining_instance_ignores_check_results(feed: Feed) -> None:
     feed.one(put(status="passing"))
     feed.one(SetHealth("orders", "i-1", "draining", "drain asked for"))
 
@@ -256,7 +256,7 @@ def test_outputs_are_cut_at_four_kib_and_never_within_a_character(feed: Feed) ->
 # Refusals
 
 
-def test_what_is_not_there_is_refused_with_what_to_do(feed: Feed) -> None:
+def test_command_with_an_unknown_or_invalid_target_is_rejected(feed: Feed) -> None:
     for command, code in (
         (PutCheck("carts", "i-1", "", CHECK), "unknown-service"),
         (PutCheck("orders", "i-2", "", CHECK), "unknown-instance"),

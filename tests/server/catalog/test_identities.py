@@ -82,7 +82,7 @@ def test_a_new_registry_is_secured_without_an_admin_and_one_with_identities_is_n
     assert code(new.apply(operator, RevokeIdentity("ann"))[0]) == "rejected", "the only admin"
 
 
-def test_who_an_identity_is_survives_a_snapshot() -> None:
+def test_identities_survive_a_snapshot() -> None:
     feed = secured()
 
     read = load(dump(feed.catalog))

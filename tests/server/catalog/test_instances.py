@@ -46,7 +46,7 @@ def feed() -> Feed:
     return Feed()
 
 
-def test_nobody_is_told_of_the_instance_as_passing_before_its_checks_are(feed: Feed) -> None:
+def test_instance_is_not_passing_until_all_its_checks_pass(feed: Feed) -> None:
     feed.one(checked(TCP, HTTP))
 
     assert change_summary(feed) == [("up", "critical", "check 'http' is critical")]
@@ -58,7 +58,7 @@ def test_nobody_is_told_of_the_instance_as_passing_before_its_checks_are(feed: F
     check_invariants(feed.catalog)
 
 
-def test_what_the_provider_declares_still_counts_and_is_kept(feed: Feed) -> None:
+def test_declared_health_still_applies_when_checks_pass(feed: Feed) -> None:
     feed.one(checked(HTTP, health="warning"))
     feed.one(found("passing"))
     assert feed.record().health == "warning"
@@ -117,7 +117,7 @@ def test_checks_go_with_their_instance_and_come_again_with_it(feed: Feed, going:
     check_invariants(feed.catalog)
 
 
-def test_who_was_drained_stays_so_with_other_checks(feed: Feed) -> None:
+def test_replacing_checks_keeps_an_instance_draining(feed: Feed) -> None:
     incarnation = feed.one(checked(HTTP))
     feed.one(found("passing"))
     feed.one(SetHealth("orders", "i-1", "draining", "asked for"))
@@ -141,7 +141,7 @@ def test_a_node_s_checks_count_beside_its_own(feed: Feed, node: str) -> None:
     assert feed.record().health == "passing", "what it declared was kept"
 
 
-def test_what_is_refused_leaves_instance_and_checks_as_they_were(feed: Feed) -> None:
+def test_rejected_registration_leaves_instance_and_checks_unchanged(feed: Feed) -> None:
     incarnation = feed.one(checked(HTTP))
     assert isinstance(incarnation, int)
     feed.one(checked(HTTP))

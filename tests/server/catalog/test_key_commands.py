@@ -98,7 +98,7 @@ def test_a_key_is_created_changed_and_removed() -> None:
     assert world.touched == ["a"]
 
 
-def test_what_changes_nothing_touches_nothing() -> None:
+def test_noop_command_touches_no_key() -> None:
     world = World()
     world.do(PutKey("a", b"1"))
 
@@ -138,7 +138,7 @@ def test_one_holder_at_a_time_has_a_key() -> None:
     assert (world.at("lock").holder, world.at("lock").lock_index) == (two, 2)
 
 
-def test_who_is_not_open_acquires_nothing() -> None:
+def test_unknown_lock_session_cannot_acquire_a_key() -> None:
     world = World()
 
     outcome = world.do(PutKey("lock", b"", acquire="nobody"))
@@ -166,7 +166,7 @@ def test_a_holder_that_ends_lets_its_keys_go_and_holds_them_back_for_its_lock_de
     assert world.do(PutKey("lock", b"", acquire=two)) == 1
 
 
-def test_who_was_read_back_holds_keys_back_in_the_order_of_who_was_not() -> None:
+def test_restored_catalog_orders_lock_delays_like_the_live_one() -> None:
     def close(world: World, holder: str, key: str, delay_ms: int) -> None:
         opened = world.holder(holder, delay_ms=delay_ms)
         world.do(PutKey(key, b"", acquire=opened))
@@ -606,7 +606,7 @@ def test_a_node_takes_its_holders_with_it() -> None:
     assert world.at("lock").holder == ""
 
 
-def test_what_depends_on_checks_is_read_back_from_a_snapshot() -> None:
+def test_lock_session_check_dependencies_survive_a_snapshot() -> None:
     world = World()
     checked(world)
     dependent(world)

@@ -48,7 +48,7 @@ def test_thousands_of_keys_in_pieces_are_found_listed_and_removed() -> None:
     assert all(keys._chunks)
 
 
-def test_what_is_read_is_not_changed_by_what_comes_after() -> None:
+def test_chunks_being_read_are_isolated_from_later_writes() -> None:
     keys = KeyTable()
     for number in range(3_000):
         keys.put(pair(f"{number:04}", number + 1))

@@ -95,7 +95,7 @@ def with_identities() -> Catalog:
         st.tuples(st.sampled_from("ab"), st.lists(commands, min_size=1, max_size=3)), min_size=10
     )
 )
-def test_everything_has_an_owner_who_stays_within_his_quota_and_takes_it_along(
+def test_every_object_has_an_owner_within_quota_and_is_removed_on_revocation(
     writes: list[tuple[str, list[Command]]],
 ) -> None:
     catalog, restored = with_identities(), with_identities()

@@ -187,7 +187,7 @@ def test_a_native_request_is_for_those_who_were_granted_it_and_for_admins(kind: 
         assert may_request(identity(grant), kind, "orders") == is_enough, grant
 
 
-def test_whoever_watches_all_services_may_see_all() -> None:
+def test_watching_all_services_requires_a_wildcard_grant() -> None:
     assert may_request(identity("resolve *"), wire.WATCH, "")
     assert not may_request(identity("resolve orders"), wire.WATCH, "")
 
@@ -210,7 +210,7 @@ def test_to_know_the_id_of_a_session_is_of_no_use(session: str) -> None:
     assert not may(who, Detach(session))
 
 
-def test_who_has_no_token_opens_no_session_unless_he_may_register() -> None:
+def test_anonymous_session_requires_a_register_grant() -> None:
     own = Attach(session_of(ANYONE, "s"), "a", 1, 1)
 
     assert not may(identity("resolve *", name=ANYONE), own)

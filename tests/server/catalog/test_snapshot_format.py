@@ -81,7 +81,7 @@ def keyspace_state(catalog: Catalog) -> object:
 
 
 @pytest.mark.parametrize("count", [0, 1, 30, 300])
-def test_what_is_read_back_is_what_was_written(count: int) -> None:
+def test_snapshot_round_trips(count: int) -> None:
     catalog = busy(count)
 
     loaded = load(dump(catalog))
@@ -456,7 +456,7 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
         ([KEYED, KEYSPACE, [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]], "holder 'h-1'"),
     ],
 )
-def test_what_cannot_be_is_refused_though_its_checksum_is_right(
+def test_invalid_snapshot_with_a_valid_checksum_is_rejected(
     payloads: list[object], message: str
 ) -> None:
     with pytest.raises(CorruptData, match=message):

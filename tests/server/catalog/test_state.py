@@ -57,7 +57,7 @@ def test_a_newer_registration_takes_an_id_over_and_is_newer() -> None:
     assert [change.kind for change in feed.changes] == ["changed"]
 
 
-def test_what_was_taken_over_does_not_go_with_its_old_session() -> None:
+def test_instance_taken_over_survives_its_old_session() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
@@ -282,7 +282,7 @@ def test_a_deregistered_instance_is_gone_and_its_service_with_the_last_one() -> 
 @pytest.mark.parametrize(
     "make", [Deregister, lambda *a: SetHealth(a[0], a[1], "passing", "", *a[2:])]
 )
-def test_what_is_not_there_cannot_be_deregistered_or_have_a_health(make: type[Deregister]) -> None:
+def test_deregister_and_set_health_reject_an_unknown_instance(make: type[Deregister]) -> None:
     feed = Feed()
 
     assert feed.refused(make("orders", "i-1")).code == "unknown-service"
@@ -418,7 +418,7 @@ def test_attaching_anew_ends_the_suspicion() -> None:
 
 
 @pytest.mark.parametrize("make", [Suspect, Expire])
-def test_what_names_an_older_attachment_has_no_effect(make: type[Suspect]) -> None:
+def test_command_for_an_older_attachment_has_no_effect(make: type[Suspect]) -> None:
     feed = Feed()
     older = feed.attach()
     feed.one(Register(instance(), "s-1"))
@@ -581,7 +581,7 @@ def test_a_mass_failure_of_a_big_service_leaves_most_as_suspects(per_session: in
     check_invariants(feed.catalog)
 
 
-def test_what_the_guard_kept_goes_in_the_order_in_which_it_was_lost() -> None:
+def test_rate_limited_evictions_happen_in_expiry_order() -> None:
     feed, expires = fleet(100)
     feed.apply(*reversed(expires))
     assert feed.one(Sweep()) == 0
@@ -621,7 +621,7 @@ def test_the_allowance_of_one_service_is_not_that_of_another() -> None:
     assert feed.catalog.service_names() == ["orders"]
 
 
-def test_nobody_overtakes_those_that_wait() -> None:
+def test_new_expiry_queues_behind_pending_evictions() -> None:
     feed, expires = fleet(100)
     feed.apply(*expires[:40])
     assert feed.catalog.services.orphan_count == 10
@@ -811,7 +811,7 @@ def test_a_refusal_carries_the_code_of_an_error_and_says_what_to_do() -> None:
         assert ": " in rest or ", or " in rest
 
 
-def test_what_is_shared_never_changes_the_kind_of_a_value() -> None:
+def test_sharing_equal_values_preserves_their_types() -> None:
     feed = Feed()
     feed.one(Register(instance("i-1", port=1, weight=1.0)))
     feed.one(Register(instance("i-2", port=2, weight=2.0)))

@@ -203,7 +203,7 @@ def test_a_session_ends_after_the_last_operation() -> None:
     assert feed.catalog.lock_sessions.find("h") is None
 
 
-def test_what_is_full_is_said_with_the_limit() -> None:
+def test_exceeded_limit_is_reported_with_its_value() -> None:
     feed = Feed()
     feed.apply(PutNode(NodeEntry("m-1")))
     many = [OnCheck("set", "m-1", Check(f"c-{number}", kind="manual")) for number in range(65)]
@@ -216,7 +216,7 @@ def test_what_is_full_is_said_with_the_limit() -> None:
     assert feed.catalog.checks.count == 0
 
 
-def test_what_no_api_sends_is_an_outcome_too() -> None:
+def test_operations_that_no_api_sends_still_get_an_outcome() -> None:
     feed = Feed()
 
     done = transact(

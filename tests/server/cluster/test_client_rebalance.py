@@ -49,7 +49,7 @@ def test_a_minute_after_a_restart_the_nodes_share_the_clients_evenly() -> None:
     assert nodes.moved < 2100, "nobody moves twice"
 
 
-def test_nobody_is_moved_between_the_steps_of_a_rolling_restart() -> None:
+def test_no_client_is_moved_during_a_rolling_restart() -> None:
     nodes = Nodes(a=2000, b=2000, c=2000)
 
     for name in "abc":

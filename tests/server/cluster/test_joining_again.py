@@ -59,7 +59,7 @@ async def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace
         await world.holds_all("d")
 
 
-async def test_who_has_joined_a_recovered_cluster_is_a_member_after_a_restart_too(
+async def test_node_that_joined_a_recovered_cluster_stays_a_member_after_restart(
     tmp_path: Path,
 ) -> None:
     async with scenario(tmp_path) as world:

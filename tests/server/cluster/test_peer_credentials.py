@@ -87,7 +87,7 @@ async def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_p
         await world.holds_all("c")
 
 
-async def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path: Path) -> None:
+async def test_cluster_secret_does_not_allow_impersonating_another_member(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         started = secret(world)
         await world.start("a", "b", "c", **started)

@@ -69,7 +69,7 @@ async def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_p
         await world.holds_all("a")
 
 
-async def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path) -> None:
+async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", initial_cluster={})
         node = world.up["a"].node

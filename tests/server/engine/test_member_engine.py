@@ -47,7 +47,7 @@ class World:
         return self.node.engine
 
 
-async def test_what_was_acknowledged_is_there_after_a_stop_and_a_start() -> None:
+async def test_acknowledged_writes_survive_a_restart() -> None:
     world = World(SimDisk())
     await world.open()
     for n in range(5):
@@ -63,7 +63,7 @@ async def test_what_was_acknowledged_is_there_after_a_stop_and_a_start() -> None
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_what_was_acknowledged_is_there_after_the_power_went(seed: int) -> None:
+async def test_acknowledged_writes_survive_a_power_loss(seed: int) -> None:
     world = World(SimDisk())
     rng = random.Random(seed)
     await world.open()

@@ -112,7 +112,7 @@ def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
 
 @pytest.mark.parametrize("broken", ["cert.pem", "key.pem"])
 @pytest.mark.parametrize("content", [None, "", "no certificate and no key"])
-def test_what_is_no_certificate_or_not_its_key_is_refused_at_the_start(
+def test_invalid_certificate_or_key_is_rejected_at_startup(
     tmp_path: Path, broken: str, content: str | None
 ) -> None:
     files = UsersFiles(*write_own(tmp_path, in_days(90)))

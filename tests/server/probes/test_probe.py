@@ -107,9 +107,7 @@ async def test_redirects_in_a_circle_end() -> None:
     ("code", "method", "then"),
     [(302, "POST", "GET"), (303, "PUT", "GET"), (307, "POST", "POST"), (301, "HEAD", "HEAD")],
 )
-async def test_what_is_asked_after_a_redirect_has_the_method_that_rfc_9110_says(
-    code: int, method: str, then: str
-) -> None:
+async def test_method_after_a_redirect_follows_rfc_9110(code: int, method: str, then: str) -> None:
     _, requests = await redirected({"health": f"{code} /well", "well": "200"}, method=method)
 
     assert [each.split()[0].decode() for each in requests] == [method, then]
@@ -217,7 +215,7 @@ async def test_a_flood_after_a_good_status_is_cut_off_at_once() -> None:
     assert time.monotonic() - began < 5
 
 
-def test_what_is_sent_is_what_the_check_says() -> None:
+def test_request_matches_the_check_definition() -> None:
     check = Check(
         "c",
         kind="http",

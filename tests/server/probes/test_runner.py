@@ -380,7 +380,7 @@ async def test_a_target_that_never_opens_is_critical_when_its_interval_is_over(
     assert "refused" in world.state().output
 
 
-async def test_who_wants_more_than_two_failures_in_a_row_wants_them_at_intervals(
+async def test_failures_after_the_second_are_probed_at_the_normal_interval(
     world: World,
 ) -> None:
     await world.register()

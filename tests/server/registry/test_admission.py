@@ -14,7 +14,7 @@ def test_everything_is_admitted_while_little_waits() -> None:
 
 
 @pytest.mark.parametrize("waiting", range(0, 120, 5))
-def test_what_is_admitted_at_some_load_comes_before_what_is_not(waiting: int) -> None:
+def test_admission_follows_priority_order_at_any_load(waiting: int) -> None:
     admission = Admission(100, 10**9)
 
     admitted = [_is_admitted(admission, kind, waiting) for kind in ORDER]

@@ -96,7 +96,7 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
 
 
 @pytest.mark.parametrize("torn", [b"", b'{"time":"2023-11-14T22:13:20.130Z","revi'])
-def test_what_a_restart_applies_again_stands_there_once(tmp_path: Path, torn: bytes) -> None:
+def test_entries_replayed_after_a_restart_are_logged_once(tmp_path: Path, torn: bytes) -> None:
     made = entries(5)
     for known, of_log in ((3, made[:3]), (5, made)):
         trail = AuditTrail(str(tmp_path), lambda: WALL_MS)

@@ -68,7 +68,7 @@ async def test_a_node_is_put_checked_and_dropped(world: World) -> None:
         await registry.drop_node("m-1")
 
 
-async def test_whoever_listens_hears_of_each_change_of_a_check_its_output_alone_too(
+async def test_listener_is_notified_of_every_check_change_including_output(
     world: World,
 ) -> None:
     registry = world.registry

@@ -44,7 +44,7 @@ def test_one_entry_wakes_somebody_once_though_many_keys_changed() -> None:
     assert prefix.times == 1
 
 
-def test_who_waits_no_more_is_not_woken_and_leaves_nothing_behind() -> None:
+def test_removed_waiter_is_not_woken_and_leaves_no_state() -> None:
     waits = KeyWaits()
     one, two = Woken(), Woken()
     removals = [waits.on_prefix("a/", one), waits.on_prefix("a/", two), waits.on_key("a/b", one)]
@@ -63,7 +63,7 @@ def test_who_waits_no_more_is_not_woken_and_leaves_nothing_behind() -> None:
     assert left == ({}, {}, {}, {})
 
 
-def test_who_goes_while_he_is_woken_disturbs_nobody() -> None:
+def test_waiter_that_removes_itself_when_woken_does_not_affect_others() -> None:
     waits = KeyWaits()
     other = Woken()
 

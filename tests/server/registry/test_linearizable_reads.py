@@ -38,7 +38,7 @@ async def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
         assert request == [-1]
 
 
-async def test_who_asks_during_a_round_waits_for_the_next_one() -> None:
+async def test_read_started_during_a_round_waits_for_the_next_round() -> None:
     async with scenario() as (rounds, request):
         first = await begun(rounds)
         second, third = await begun(rounds), await begun(rounds)
@@ -69,7 +69,7 @@ async def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
         await asyncio.gather(first, second)
 
 
-async def test_what_cannot_be_tried_again_is_told() -> None:
+async def test_non_retryable_error_is_raised_to_the_reader() -> None:
     async with scenario() as (rounds, request):
         first = await begun(rounds)
         second = await begun(rounds)
@@ -117,7 +117,7 @@ async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPat
         assert request == [-1]
 
 
-async def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
+async def test_reading_in_a_loop_yields_to_other_tasks() -> None:
     async with scenario() as (_, _):
 
         def confirm(request_id: int) -> None:

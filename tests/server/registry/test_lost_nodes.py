@@ -90,7 +90,7 @@ def test_time_in_which_the_leader_stood_still_is_held_against_nobody() -> None:
     assert world.expired == []
 
 
-def test_what_was_not_committed_is_proposed_again() -> None:
+def test_uncommitted_expiry_is_proposed_again() -> None:
     world = World()
     world.attach("s", "b", 500)
     world.absences.begin(0)

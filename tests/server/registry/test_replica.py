@@ -39,7 +39,7 @@ def register(n: int) -> list[Command]:
     return [Register(Instance("orders", f"o-{n}", "10.0.0.1", 8000 + n))]
 
 
-def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own() -> None:
+def test_batched_writes_share_one_entry_and_get_separate_responses() -> None:
     replica, first, second = Replica(Catalog()), RecordingOwner(), RecordingOwner()
     replica.offer(encode_part(register(1)), register(1), first, 11)
     replica.offer(encode_part(register(2) * 2), register(2) * 2, second, 22)
@@ -54,7 +54,7 @@ def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own(
     assert replica.waiting_bytes == 0
 
 
-def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told() -> None:
+def test_revision_returned_by_a_transaction_is_not_reused_by_a_later_write() -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
 
     def offer(request_id: int, command: Command) -> None:
@@ -134,7 +134,7 @@ def test_those_who_wait_for_a_batch_that_failed_hear_why(error: WaypostError) ->
     assert replica.waiting_commands == 0
 
 
-def test_what_is_too_much_for_one_entry_leaves_in_several() -> None:
+def test_oversized_batch_is_split_into_several_entries() -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
     small, large = b"s" * 300_000, b"l" * (BATCH_BYTES_MAX + 1)
     sizes: list[list[int]] = []

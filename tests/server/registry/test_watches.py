@@ -106,7 +106,7 @@ def test_a_watch_from_a_revision_that_never_was_is_given_everything() -> None:
     assert reader.revisions == [1]
 
 
-def test_nobody_is_told_of_a_service_that_it_does_not_watch() -> None:
+def test_watcher_is_not_notified_of_other_services() -> None:
     world, reader = World(), Reader()
     world.watches.begin("orders", reader, 0, confirms=True)
 
@@ -151,7 +151,7 @@ def test_a_slow_reader_is_told_nothing_until_it_can_take_it_and_then_the_latest_
     ),
     st.integers(1, 10),
 )
-def test_whatever_happens_a_reader_that_keeps_up_holds_the_state(
+def test_reader_that_catches_up_always_has_the_current_state(
     steps: list[tuple[str, object, object]], changes_max: int
 ) -> None:
     world = World(History(changes_max=changes_max))

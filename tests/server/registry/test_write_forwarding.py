@@ -48,7 +48,7 @@ class World:
         self.forwarding.offer(encode_part(PART), PART, self.owner, request_id, origin)
 
 
-def test_what_waits_leaves_together_and_is_answered_when_it_is_applied_here() -> None:
+def test_queued_writes_are_forwarded_together_and_complete_when_applied_locally() -> None:
     world = World()
     world.offer(1)
     world.offer(2, seq=9)
@@ -114,7 +114,7 @@ def test_without_a_leader_a_write_is_held_and_then_certainly_not_made() -> None:
     assert world.sent == []
 
 
-def test_what_was_sent_once_and_finds_no_other_leader_is_in_doubt() -> None:
+def test_forwarded_write_times_out_if_no_new_leader_appears() -> None:
     world = World()
     world.offer(1, seq=8)
     world.forwarding.flush(5)
@@ -165,7 +165,7 @@ def test_an_answer_that_does_not_come_is_in_doubt() -> None:
     assert isinstance(error, TimedOut)
 
 
-def test_what_the_leader_sheds_is_shed_and_what_it_refuses_is_said_again() -> None:
+def test_write_fails_if_the_leader_is_overloaded_and_is_retried_if_unavailable() -> None:
     world = World()
     world.offer(1)
     world.forwarding.flush(5)

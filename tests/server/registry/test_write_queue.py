@@ -80,7 +80,7 @@ class RefusingLog:
             self.soon.pop(0)()
 
 
-def test_what_a_leader_refuses_again_and_again_makes_no_more_work_each_time() -> None:
+def test_repeated_rejections_do_not_multiply_retries() -> None:
     log = RefusingLog()
     log.writes.changed(log)
     for seq in range(1, 5):  # nothing follows a transaction in its entry, so these are four

@@ -115,7 +115,7 @@ class Listener(asyncio.Protocol):
             self._transport.pause_reading()
 
 
-async def test_what_is_said_arrives_in_order_both_ways_once_one_side_knows_the_other() -> None:
+async def test_messages_arrive_in_order_both_ways_after_one_side_dials() -> None:
     one, two = await Side(1).start(), await Side(2).start()
     one.peers.want({2: two.address})
     await one.until(lambda: one.came == [2])
@@ -155,7 +155,7 @@ async def test_a_peer_of_another_lineage_is_refused() -> None:
     await one.stop()
 
 
-async def test_who_looks_for_another_node_here_does_not_end_the_connection_that_it_has() -> None:
+async def test_dial_for_the_wrong_node_keeps_the_existing_connection() -> None:
     one, two = await Side(1).start(), await Side(2).start()
     two.peers.want({1: one.address})
     await one.until(lambda: one.came == [2])
@@ -222,7 +222,7 @@ async def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
     await two.stop()
 
 
-async def test_what_a_peer_does_not_read_is_dropped_beyond_a_bound() -> None:
+async def test_messages_to_a_stalled_peer_are_dropped_beyond_a_limit() -> None:
     one, two = await Side(1).start(), await Side(2, discarding=True).start()
     one.peers.want({2: two.address})
     await one.until(lambda: one.came == [2])

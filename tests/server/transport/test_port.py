@@ -31,7 +31,7 @@ async def scenario() -> AsyncIterator[
         await port.closed()
 
 
-async def test_who_came_before_anybody_was_there_is_heard_then() -> None:
+async def test_early_connection_is_served_once_a_handler_is_installed() -> None:
     async with scenario() as (port, reader, writer):
         writer.write(b"before")
         await writer.drain()
@@ -43,7 +43,7 @@ async def test_who_came_before_anybody_was_there_is_heard_then() -> None:
         assert await reader.readexactly(11) == b"heard after"
 
 
-async def test_who_says_too_much_before_anybody_is_there_is_cut_off() -> None:
+async def test_early_connection_that_sends_too_much_is_closed() -> None:
     async with scenario() as (port, reader, writer):
         writer.write(bytes(WAITING_BYTES_MAX + 1))
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
@@ -51,7 +51,7 @@ async def test_who_says_too_much_before_anybody_is_there_is_cut_off() -> None:
         assert not port._waiting
 
 
-async def test_who_waits_is_let_go_when_nobody_comes() -> None:
+async def test_closing_the_port_closes_waiting_connections() -> None:
     async with scenario() as (port, reader, _):
         while not port._waiting:
             await asyncio.sleep(0.001)

@@ -11,9 +11,7 @@ from simulator.checkers.wgl import check_linearizable
 
 
 @given(st.lists(st.integers(0, 9), max_size=30), st.sets(st.integers(0, 9), min_size=1, max_size=3))
-def test_what_ddmin_leaves_fails_and_does_not_without_any_one(
-    items: list[int], wanted: set[int]
-) -> None:
+def test_ddmin_result_fails_and_is_minimal(items: list[int], wanted: set[int]) -> None:
     def fails(some: list[int]) -> bool:
         return wanted <= set(some)
 
@@ -33,7 +31,7 @@ def test_ddmin_stops_when_its_tries_are_used_up() -> None:
     assert len(attempts) == 5
 
 
-def test_what_fails_without_anything_shrinks_to_nothing() -> None:
+def test_unconditional_failure_shrinks_to_an_empty_list() -> None:
     assert ddmin([1, 2, 3], lambda _: True) == []
 
 

@@ -44,7 +44,7 @@ def test_the_page_fetches_nothing() -> None:
     assert "<script" not in page
 
 
-def test_what_a_client_has_open_at_once_is_drawn_in_rows_of_their_own() -> None:
+def test_concurrent_operations_of_a_client_are_drawn_in_separate_rows() -> None:
     both = [op("x", "resolve", result=(), at=(0, 10)), op("x", "resolve", result=(), at=(5, 15))]
 
     bars = svg_of(draw("x", both)).findall("g/rect")

@@ -9,9 +9,7 @@ import waypost
 BODY = {"host": "127.0.0.1", "port": 9, "ttl": 0}
 
 
-async def test_what_is_done_over_http_at_one_node_is_seen_over_http_at_another(
-    cluster: Cluster, service: str
-) -> None:
+async def test_http_write_at_one_node_is_visible_at_another(cluster: Cluster, service: str) -> None:
     here, there = cluster.names[0], cluster.after(cluster.names[0])
     instance = f"/services/{service}/instances/o1"
     fresh = {"consistency": "linearizable"}

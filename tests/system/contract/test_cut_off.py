@@ -88,7 +88,7 @@ async def renewed(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[st
 
 
 @on(ASKING)
-async def test_who_hears_no_majority_confirms_no_renewal_at_any_api_and_ends_nothing(
+async def test_node_without_quorum_rejects_renewals_on_every_api_and_expires_nothing(
     rough: Cluster, service: str
 ) -> None:
     name = rough.names[0]
@@ -121,9 +121,7 @@ async def test_who_hears_no_majority_confirms_no_renewal_at_any_api_and_ends_not
 
 
 @on(ASKING)
-async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
-    rough: Cluster, service: str
-) -> None:
+async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, service: str) -> None:
     name = rough.caretaker()
     node = rough.up[name].node
     assert status_of(node).unready_reason == ""

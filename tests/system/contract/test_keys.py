@@ -242,7 +242,7 @@ async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_
 
 
 @on(KEEPING)
-async def test_what_was_kept_is_there_after_a_crash_and_a_holder_has_its_whole_lease(
+async def test_keys_survive_a_crash_and_lock_sessions_get_a_full_lease(
     rough: Cluster, service: str
 ) -> None:
     name = rough.names[0]

@@ -113,7 +113,7 @@ async def test_a_goodbye_is_the_end_of_all_that_a_session_holds(
         assert sorted(follower.kinds) == ["down", "down", "up", "up"]
 
 
-async def test_who_comes_back_within_the_grace_at_another_node_was_never_gone(
+async def test_reconnecting_to_another_node_within_grace_period_keeps_instance(
     cluster: Cluster, service: str
 ) -> None:
     here = cluster.names[0]
@@ -246,7 +246,7 @@ async def test_the_loss_of_its_node_costs_a_provider_that_lives_nothing(
 
 
 @on(OUTLIVING)
-async def test_who_is_lost_together_with_its_node_goes_a_lease_later(
+async def test_instance_lost_with_its_node_expires_after_one_lease(
     rough: Cluster, service: str
 ) -> None:
     lost = rough.caretaker()

@@ -101,7 +101,7 @@ async def test_a_deregistered_instance_is_gone_for_everybody(
             await other.deregister(service, "o2")
 
 
-async def test_what_is_critical_is_not_resolved_but_can_be_asked_for(
+async def test_critical_instance_is_resolved_only_on_request(
     cluster: Cluster, service: str
 ) -> None:
     async with cluster.client() as provider, cluster.client() as consumer:
@@ -208,7 +208,9 @@ async def test_the_list_of_services_counts_what_is_there_and_what_is_usable(
         assert (listed[f"team-a/{service}"].instances, listed[service].service) == (1, service)
 
 
-async def test_who_registers_an_id_anew_fences_who_had_it(cluster: Cluster, service: str) -> None:
+async def test_registering_an_existing_id_fences_the_previous_owner(
+    cluster: Cluster, service: str
+) -> None:
     async with cluster.client() as first, cluster.client() as second:
         old = await first.register(service, port=80, id="o1")
         new = await second.register(service, port=81, id="o1")
@@ -222,9 +224,7 @@ async def test_who_registers_an_id_anew_fences_who_had_it(cluster: Cluster, serv
         assert found.instance == new.instance
 
 
-async def test_who_is_superseded_hears_of_it_wherever_the_newer_one_registers(
-    cluster: Cluster, service: str
-) -> None:
+async def test_superseded_provider_is_notified_across_nodes(cluster: Cluster, service: str) -> None:
     here, there = cluster.names[0], cluster.after(cluster.names[0])
     async with cluster.client(here) as first, cluster.client(there) as second:
         old = await first.register(service, port=80, id="o1")
@@ -247,7 +247,7 @@ async def test_a_client_that_leaves_takes_along_what_is_not_permanent(
         await consumer.deregister(service, "permanent")
 
 
-async def test_what_is_out_of_bounds_is_refused_by_name_and_changes_nothing(
+async def test_invalid_field_is_rejected_by_name_and_changes_nothing(
     cluster: Cluster, service: str
 ) -> None:
     async with cluster.peer(cluster.names[-1]) as peer:

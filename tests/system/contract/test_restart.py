@@ -11,7 +11,7 @@ from waypost._client.registry import Registry
 
 
 @on(KEEPING)
-async def test_what_was_acknowledged_is_there_after_a_crash_of_all_nodes(
+async def test_acknowledged_writes_survive_a_crash_of_all_nodes(
     rough: Cluster, service: str
 ) -> None:
     await asyncio.gather(*(write_some(rough, name, service) for name in rough.names))
@@ -48,7 +48,7 @@ async def test_revisions_go_on_after_a_restart_and_are_never_used_twice(
 
 
 @on([engine for engine in ENGINES if not engine.keeps])
-async def test_what_keeps_nothing_is_told_again_by_who_is_there(
+async def test_providers_repopulate_an_in_memory_registry_after_restart(
     rough: Cluster, service: str
 ) -> None:
     async with rough.client() as provider, rough.client() as consumer:

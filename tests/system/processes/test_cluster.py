@@ -21,7 +21,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
         processes.stop()
 
 
-async def test_what_is_acknowledged_outlives_the_leader_and_is_read_at_every_node(
+async def test_acknowledged_writes_survive_leader_failure_on_every_node(
     cluster: ClusterProcesses,
 ) -> None:
     leader = await cluster.leader()

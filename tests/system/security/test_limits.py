@@ -139,7 +139,7 @@ async def test_unfinished_frames_stop_at_the_limit(node: Server, server: Mounted
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(writes=1)}])
-async def test_who_writes_too_fast_is_told_how_long_to_wait(node: Server, server: Mounted) -> None:
+async def test_rate_limited_writer_gets_retry_after(node: Server, server: Mounted) -> None:
     pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
     async with connected(node, pay) as peer:
         await peer.write(*many)

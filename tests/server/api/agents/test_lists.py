@@ -66,7 +66,7 @@ async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: S
         (421, "it refuses its address as Host"),
     ],
 )
-async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
+async def test_server_that_fails_the_mcp_check_is_unlisted_with_a_reason(
     scenario: Scene, status: int, why: str
 ) -> None:
     replica = await scenario.add(to_checks=http_response("hello", status))

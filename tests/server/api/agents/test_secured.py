@@ -46,7 +46,7 @@ async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
         await scenario.request("/mcp/com.example/sky/server-card")
 
 
-async def test_nobody_takes_the_name_of_a_server_that_they_may_not_register(
+async def test_server_name_requires_permission_to_register_its_service(
     scenario: Scene,
 ) -> None:
     await secure(scenario)

@@ -76,7 +76,7 @@ async def test_a_change_of_another_service_wakes_nobody(server: Mounted) -> None
     assert (await woken(task)).json() == []
 
 
-async def test_who_waits_for_a_service_that_is_not_there_is_told_when_it_comes(
+async def test_query_for_a_missing_service_returns_when_it_is_registered(
     server: Mounted,
 ) -> None:
     await server.register("other", "o-1")
@@ -90,7 +90,7 @@ async def test_who_waits_for_a_service_that_is_not_there_is_told_when_it_comes(
     assert len((await woken(task)).json()) == 1
 
 
-async def test_whatever_is_not_there_yet_is_told_when_it_comes_and_when_it_has_gone(
+async def test_query_for_a_missing_resource_wakes_on_creation_and_deletion(
     server: Mounted,
 ) -> None:
     """And once it is gone, to who comes with an index of before."""

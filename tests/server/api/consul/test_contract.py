@@ -293,7 +293,7 @@ async def test_agent_checks_are_those_of_the_services_and_the_node(server: Mount
     assert set(few.json()) == {"service:web-1"}
 
 
-async def test_what_a_ttl_check_is_told_is_its_status_and_output(server: Mounted) -> None:
+async def test_ttl_check_update_sets_status_and_output(server: Mounted) -> None:
     await put(server, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
 
     async def now() -> tuple[str, str]:

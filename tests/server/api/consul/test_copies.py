@@ -46,7 +46,7 @@ async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mo
         ]
 
 
-async def test_what_to_look_at_is_kept_for_whoever_does(server: Mounted) -> None:
+async def test_catalog_check_keeps_its_definition(server: Mounted) -> None:
     headers = {"Accept": ["a", "b"]}
     given = {"http": "http://10.0.0.1/", "interval": "90s", "timeout": 10**9, "header": headers}
     check = {"Name": "page", "Status": "passing", "Definition": given, "Type": "http"}
@@ -171,7 +171,7 @@ async def test_namespaces_and_partitions_are_refused_as_consul_does(
         )
 
 
-async def test_what_the_agent_does_not_have_is_critical_in_json(server: Mounted) -> None:
+async def test_agent_health_of_an_unknown_service_is_critical_json(server: Mounted) -> None:
     by_id = await server.request("/v1/agent/health/service/id/nobody", 404)
     assert by_id.json() == {"AggregatedStatus": "critical", "Service": None, "Checks": None}
     assert (await server.request("/v1/agent/health/service/name/nobody", 404)).json() == []

@@ -30,7 +30,7 @@ from waypost._server.api.consul.query import ConsulQuery
         ("2562047h47m16.854775807s", 2**63 - 1),
     ],
 )
-def test_what_go_reads_is_read(text: str, ns: int) -> None:
+def test_valid_go_duration_is_parsed(text: str, ns: int) -> None:
     assert parse_go_duration(text) == ns
 
 
@@ -38,7 +38,7 @@ def test_what_go_reads_is_read(text: str, ns: int) -> None:
     "text",
     ["", "10", "s", "10 s", "1d", "1s1", ".s", "abc", "3000000h", "1" * 99 + "s", "1s" * 10**5],
 )
-def test_what_go_refuses_is_refused(text: str) -> None:
+def test_invalid_go_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="time: "):
         parse_go_duration(text)
 

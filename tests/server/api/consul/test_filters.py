@@ -103,7 +103,7 @@ def test_it_holds_or_not(expression: str, holds: bool) -> None:
         "Node == " + "x" * CHARS_MAX,
     ],
 )
-def test_what_is_wrong_is_refused_with_400(expression: str) -> None:
+def test_invalid_filter_gets_400(expression: str) -> None:
     with pytest.raises(ConsulError) as refused:
         parse(expression, FIELDS)(DATUM)
 
@@ -113,7 +113,7 @@ def test_what_is_wrong_is_refused_with_400(expression: str) -> None:
 @given(st.text(max_size=60) | st.lists(st.sampled_from(
     ["Node", "Meta.k", "==", "!=", "(", ")", "and", "or", "not", "in", "is", "empty", '"x"', "80"]
 ), max_size=12).map(" ".join))  # fmt: skip
-def test_whatever_is_given_is_read_or_refused(expression: str) -> None:
+def test_arbitrary_filter_is_evaluated_or_rejected(expression: str) -> None:
     with contextlib.suppress(ConsulError):
         assert parse(expression, FIELDS)(DATUM) in (True, False)
 

@@ -19,7 +19,7 @@ async def test_an_unknown_path_is_404_in_plain_text(server: Mounted) -> None:
     assert response.headers["content-type"].startswith("text/plain")
 
 
-async def test_what_is_not_supported_says_why(server: Mounted) -> None:
+async def test_unsupported_endpoint_explains_why(server: Mounted) -> None:
     assert (await server.request("/v1/acl/tokens", 401)).text == "ACL support disabled"
     assert (
         await server.request("/v1/agent/token/x", 401, method="PUT")

@@ -143,7 +143,7 @@ async def test_delete_answers_true_and_takes_a_tree_with_recurse(server: Mounted
     assert (await server.request("/v1/kv/?keys")).json() == []
 
 
-async def test_what_cannot_be_combined_or_read_is_400(server: Mounted) -> None:
+async def test_conflicting_or_malformed_parameters_get_400(server: Mounted) -> None:
     for path in ("k?cas=0&acquire=x", "k?acquire=x&release=x", "k?cas=1&release=x"):
         response = await server.request(f"/v1/kv/{path}", 400, method="PUT")
         assert response.text.startswith("Conflicting flags: ")
@@ -277,7 +277,7 @@ async def test_a_prefix_wakes_for_what_is_under_it_alone(server: Mounted) -> Non
     assert (await waiting).json() == ["p/a", "p/b"]  # type: ignore[attr-defined]
 
 
-async def test_who_asks_for_several_prefixes_in_turn_does_not_sleep_on_an_empty_one(
+async def test_blocking_query_on_an_empty_prefix_wakes_for_other_prefixes(
     server: Mounted,
 ) -> None:
     """As Spring does: for the configuration of all programs, and then for its own."""
@@ -299,7 +299,7 @@ async def test_who_asks_for_several_prefixes_in_turn_does_not_sleep_on_an_empty_
         assert index_of(later) > index
 
 
-async def test_who_comes_back_to_a_missing_key_is_answered_if_any_key_changed_meanwhile(
+async def test_query_for_a_missing_key_returns_if_any_key_has_changed(
     server: Mounted,
 ) -> None:
     await put(server, "a")
@@ -311,7 +311,7 @@ async def test_who_comes_back_to_a_missing_key_is_answered_if_any_key_changed_me
     assert (response.status_code, index_of(response) > index) == (404, True)
 
 
-async def test_who_gives_up_waiting_leaves_nothing_behind(server: Mounted) -> None:
+async def test_canceled_blocking_query_leaves_no_waiter(server: Mounted) -> None:
     waits = server.server.node.observers.key_waits
     tasks = [await blocked(server, path, 1) for path in ("kv/a", "kv/b?recurse", "session/list")]
     for task in tasks:

@@ -126,7 +126,7 @@ _requests = st.tuples(
 
 @settings(max_examples=40)
 @given(st.lists(_requests, min_size=5, max_size=25))
-async def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
+async def test_arbitrary_request_causes_no_internal_error(
     requests: list[tuple[str, str, str, str, bytes]],
 ) -> None:
     async with api() as client, asyncio.timeout(60):

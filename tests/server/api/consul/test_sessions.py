@@ -43,7 +43,7 @@ async def test_a_session_has_the_fields_and_defaults_of_consul(server: Mounted) 
     assert shown["CreateIndex"] > 0
 
 
-async def test_what_is_asked_for_is_kept(server: Mounted) -> None:
+async def test_session_keeps_the_requested_settings(server: Mounted) -> None:
     session = await create(
         server,
         name="worker",
@@ -101,7 +101,7 @@ async def test_a_lock_delay_may_be_said_in_every_way(
     assert (await info(server, session))["LockDelay"] == ns
 
 
-async def test_what_cannot_be_is_refused(server: Mounted) -> None:
+async def test_invalid_session_is_rejected(server: Mounted) -> None:
     for fields, status, message in (
         ({"Behavior": "keep"}, 500, "Invalid Behavior setting 'keep'"),
         ({"TTL": "5s"}, 500, "must be between [10s=24h0m0s]"),

@@ -17,7 +17,7 @@ async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -
     return response.json()
 
 
-async def test_what_is_set_is_told_without_its_value_and_what_is_read_with_it(
+async def test_set_result_omits_the_value_and_get_result_includes_it(
     server: Mounted,
 ) -> None:
     done = await transact(server, step("set", "a", b"1", Flags=2**64 - 1), step("get", "a"))
@@ -134,7 +134,7 @@ async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(serve
     assert failed["Errors"] == [{"OpIndex": 0, "What": 'key "none" doesn\'t exist'}]
 
 
-async def test_what_it_does_wakes_who_waits(server: Mounted) -> None:
+async def test_transaction_wakes_blocking_queries(server: Mounted) -> None:
     await transact(server, step("set", "a", b"1"))
     index = server.registry.unfiltered.revision
 
@@ -157,7 +157,7 @@ async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None
     assert failed["Errors"][0]["What"] == 'failed to lock key "k" due to lock delay'
 
 
-async def test_what_cannot_be_is_refused_whole(server: Mounted) -> None:
+async def test_invalid_transaction_is_rejected_as_a_whole(server: Mounted) -> None:
     async def refused(steps: object, status: int) -> str:
         return (await server.request("/v1/txn", status, method="PUT", json=steps)).text
 

@@ -104,7 +104,9 @@ async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(serve
     assert {each["CheckID"] for each in entry["Checks"]} == {"http", "disk", "serfHealth"}
 
 
-async def test_what_is_read_is_what_was_set_and_costs_no_entry(server: Mounted) -> None:
+async def test_read_only_transaction_returns_stored_values_without_a_log_entry(
+    server: Mounted,
+) -> None:
     written = (await transact(server, *WEB))["Results"]
     revision = server.registry.unfiltered.revision
     reads = (
@@ -264,7 +266,7 @@ async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
     await server.request("/v1/agent/check/fail/up?node=m1", method="PUT")
 
 
-async def test_who_waits_for_a_service_is_woken_by_it(server: Mounted) -> None:
+async def test_transaction_wakes_blocking_health_queries(server: Mounted) -> None:
     await transact(server, *WEB)
     index = server.registry.unfiltered.revision
 
@@ -275,7 +277,7 @@ async def test_who_waits_for_a_service_is_woken_by_it(server: Mounted) -> None:
         assert int(response.headers["x-consul-index"]) > index, path
 
 
-async def test_who_watches_machines_says_that_one_died_and_that_it_is_back(server: Mounted) -> None:
+async def test_serf_health_check_marks_a_node_down_and_up_again(server: Mounted) -> None:
     async def is_used(since: int) -> bool:
         found = await server.request(f"/v1/health/service/web?passing&index={since}&wait=60s")
         return found.json() != []
@@ -326,7 +328,7 @@ async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None
     assert (await server.request("/v1/agent/services")).json()["web-1"]["Port"] == 80
 
 
-async def test_what_is_no_operation_is_named_with_its_number(server: Mounted) -> None:
+async def test_invalid_operation_is_reported_with_its_index(server: Mounted) -> None:
     fine = node("set", "m1", Address="10.0.0.1")
     for wrong, what in (
         ({}, "No operation was specified"),

@@ -47,7 +47,7 @@ async def test_each_reply_is_counted_once_by_its_code_and_by_how_it_went() -> No
         }
 
 
-async def test_what_gets_no_reply_is_counted_too() -> None:
+async def test_ignored_queries_are_counted() -> None:
     async with serving() as world:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.sendto(b"no query", world.address)

@@ -107,7 +107,7 @@ def test_sixty_five_thousand_bytes_are_what_tcp_holds() -> None:
     assert len(reply.rr) > 4_000
 
 
-def test_everybody_comes_first_as_often_as_his_weight_says() -> None:
+def test_first_answer_is_chosen_in_proportion_to_weight() -> None:
     api = DnsApi()
     for name, weight in (("a", 1), ("b", 2), ("c", 5)):
         api.known.put(instance("web", name, f"10.0.0.{weight}", weight=weight))
@@ -129,7 +129,7 @@ def test_an_order_has_everybody_once(weights: list[float], rng: object) -> None:
     assert sorted(item.record for item in ordered) == [item.record for item in items]
 
 
-def test_what_is_kept_is_bounded() -> None:
+def test_reply_cache_is_bounded() -> None:
     api = full(1)
 
     for at in range(replies.CACHE_ENTRIES_MAX + 10):
@@ -189,7 +189,7 @@ def test_queries_that_differ_only_by_case_share_a_reply_and_no_others_do() -> No
         assert payload - 16 <= len(reply) <= payload
 
 
-def test_what_is_kept_again_is_counted_once() -> None:
+def test_replaced_cache_entry_is_counted_once() -> None:
     api = full(20)
     api.query("web.service.waypost")
     size = api.replies._cache_bytes

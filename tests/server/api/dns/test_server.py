@@ -410,7 +410,7 @@ async def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> N
 
 
 @given(st.binary(max_size=120), st.integers(0, 3))
-def test_whatever_somebody_else_answers_is_read_or_left(tail: bytes, count: int) -> None:
+def test_arbitrary_upstream_reply_is_parsed_or_skipped(tail: bytes, count: int) -> None:
     question = write_question(b"\x01x\x00", 1)
     reply = question[:6] + struct.pack("!HHH", count, 0, 0) + question[12:] + tail
 

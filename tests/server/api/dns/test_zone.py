@@ -108,7 +108,7 @@ def test_weights_that_are_all_the_same_are_told_as_they_are(api: DnsApi) -> None
 
 
 @pytest.mark.parametrize("health", ["critical", "starting", "draining"])
-def test_what_nobody_should_use_is_left_out(api: DnsApi, health: Health) -> None:
+def test_unusable_instances_are_omitted(api: DnsApi, health: Health) -> None:
     api.known.put(instance("web", "b", "10.0.0.2"), health)
 
     assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.1"]

@@ -65,7 +65,7 @@ async def test_a_registration_is_answered_with_204_and_no_body(server: Mounted) 
     assert response.content == b""
 
 
-async def test_what_was_registered_is_shown_as_it_was_given(server: Mounted) -> None:
+async def test_registered_instance_is_returned_unchanged(server: Mounted) -> None:
     await register(server)
 
     found = await shown(server)
@@ -187,7 +187,7 @@ async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end
         assert "orders.example" in response.text
 
 
-async def test_what_is_not_there_is_404_and_says_so(server: Mounted) -> None:
+async def test_unknown_resource_gets_404_with_a_message(server: Mounted) -> None:
     await register(server)
     for method, path in (
         ("GET", "apps/BILLING"),
@@ -473,7 +473,7 @@ async def instances(server: Mounted) -> list[Any]:
     return app["instance"]  # type: ignore[no-any-return]
 
 
-async def test_what_is_asked_for_packed_is_packed(server: Mounted) -> None:
+async def test_response_is_gzipped_on_request(server: Mounted) -> None:
     await register(server)
     await register(server, instanceId="a")
     plain = await applications(server)
@@ -578,7 +578,7 @@ async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
         ("POST", "vips/x", 405, "GET, HEAD"),
     ],
 )
-async def test_what_cannot_be_asked_is_refused_with_the_reason(
+async def test_invalid_request_is_rejected_with_a_reason(
     server: Mounted, method: str, path: str, status: int, message: str
 ) -> None:
     await register(server)
@@ -614,7 +614,7 @@ async def test_ids_outside_of_our_alphabet_are_served(server: Mounted) -> None:
         await server.request(f"/eureka/apps/ORDERS/{path}", method="DELETE")
 
 
-async def test_what_other_apis_write_into_its_meta_breaks_no_list(server: Mounted) -> None:
+async def test_invalid_metadata_from_other_apis_does_not_break_listings(server: Mounted) -> None:
     nonsense = {
         f"eureka.{key}": "nonsense"
         for key in (

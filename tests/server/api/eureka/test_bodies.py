@@ -203,7 +203,7 @@ def test_any_text_makes_xml_that_reads_the_same_or_says_what_it_lost(text: str) 
 
 
 @given(st.binary(max_size=200))
-def test_what_is_no_xml_is_refused_in_words(body: bytes) -> None:
+def test_arbitrary_body_is_parsed_or_rejected_as_invalid(body: bytes) -> None:
     refused = refusal(lambda: parse(body))
 
     assert refused is None or refused.field == "body"

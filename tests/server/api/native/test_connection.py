@@ -77,7 +77,7 @@ async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connectio
     assert await peer.receives_eof()
 
 
-async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> None:
+async def test_large_frame_before_hello_closes_the_connection(world: World) -> None:
     established, unauthenticated = await world.connect(), await world.connect(hello=False)
     unfinished = encode_frame(wire.WRITE, 1, bytes(MEGABYTE - 5))[:-1]
 
@@ -90,7 +90,7 @@ async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> N
     assert (await established.fault(1)).code == "invalid"
 
 
-async def test_who_only_talks_is_dropped_when_it_should_have_greeted(world: World) -> None:
+async def test_slow_hello_is_dropped_at_the_handshake_deadline(world: World) -> None:
     unauthenticated = await world.connect(hello=False)
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1, "a slow one")))
 
@@ -219,7 +219,7 @@ async def test_a_write_is_answered_though_thousands_are_sent_without_waiting(
     assert world.record("orders", f"o-{(count - 1) % 50}").instance.version == f"{count - 1}"
 
 
-async def test_what_waited_for_writes_is_answered_as_of_after_them(world: World) -> None:
+async def test_read_queued_behind_writes_sees_their_results(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
     await peer.resolve("orders")  # its answer is kept now

@@ -231,7 +231,7 @@ INPUTS: dict[str, Callable[[random.Random], bytes]] = {
 )
 @pytest.mark.parametrize("make_input", INPUTS.values(), ids=INPUTS)
 @pytest.mark.parametrize("seed", range(2))
-async def test_whatever_a_client_says_the_others_are_served(
+async def test_hostile_clients_do_not_disturb_other_clients(
     seed: int, make_input: Callable[[random.Random], bytes]
 ) -> None:
     rng = random.Random(seed)

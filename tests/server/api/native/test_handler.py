@@ -486,7 +486,7 @@ async def test_no_advertised_host_is_too_odd_to_verify(world: World, host: str) 
     assert not wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id)).reachable
 
 
-async def test_what_is_not_registered_cannot_be_verified_or_drained(world: World) -> None:
+async def test_unknown_instance_cannot_be_verified_or_drained(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
 

@@ -104,7 +104,7 @@ async def test_the_token_of_one_service_changes_no_other(world: World) -> None:
     ]
 
 
-async def test_whoever_lists_the_services_gets_those_that_he_may_see(world: World) -> None:
+async def test_service_list_is_filtered_by_grants(world: World) -> None:
     admin = await administer(world)
     await admin.peer.register("orders", "o-1")
     pay = await admin.allow("pay", ALONE)
@@ -124,7 +124,7 @@ async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World
             await unauthenticated.hello(token=wrong)
 
 
-async def test_who_has_no_token_may_do_what_anyone_may(world: World) -> None:
+async def test_client_without_a_token_has_the_anonymous_grants(world: World) -> None:
     admin = await administer(world)
     await admin.peer.register("orders", "o-1")
     await admin.request("allow", ANYONE, grants=Grants(resolve=("orders",)))
@@ -275,7 +275,7 @@ async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world
     assert not world.record("orders", "o-1").suspect
 
 
-async def test_what_is_watched_ends_when_it_may_not_be_seen_any_more(world: World) -> None:
+async def test_watch_ends_when_its_grant_is_removed(world: World) -> None:
     admin = await administer(world)
     pay = await admin.allow("pay")
     watch = pay.request(wire.WATCH, wire.Watch("orders"))

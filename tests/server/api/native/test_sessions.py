@@ -78,7 +78,7 @@ async def test_a_session_attached_again_on_its_connection_has_the_new_lease(worl
     assert usable(world) == []
 
 
-async def test_nobody_registers_for_a_session_of_another_connection(world: World) -> None:
+async def test_registering_in_the_session_of_another_connection_is_rejected(world: World) -> None:
     owner, other_client = await world.connect(), await world.connect()
     await owner.attach("mine")
 
@@ -89,7 +89,7 @@ async def test_nobody_registers_for_a_session_of_another_connection(world: World
     assert world.find("orders", "o-1") is None
 
 
-async def test_nobody_detaches_a_session_of_another_connection(world: World) -> None:
+async def test_detaching_the_session_of_another_connection_is_rejected(world: World) -> None:
     owner, other_client = await world.connect(), await world.connect()
     await owner.attach("mine")
     await owner.register("orders", "o-1", "mine")
@@ -100,7 +100,7 @@ async def test_nobody_detaches_a_session_of_another_connection(world: World) -> 
     assert usable(world) == ["o-1"]
 
 
-async def test_what_a_connection_registers_without_a_session_outlives_it(world: World) -> None:
+async def test_instance_without_a_session_outlives_its_connection(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
 
@@ -224,7 +224,7 @@ async def test_a_session_moves_to_the_connection_that_attached_it_last(world: Wo
     assert not world.record("orders", "o-1").suspect
 
 
-async def test_who_loses_its_session_to_another_node_is_told_however_much_was_registered_at_once(
+async def test_client_is_notified_of_a_moved_session_after_a_bulk_registration(
     world: World,
 ) -> None:
     peer = await world.connect()
@@ -239,7 +239,7 @@ async def test_who_loses_its_session_to_another_node_is_told_however_much_was_re
     assert world.node.sessions.find("s") is None
 
 
-async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_no_more(
+async def test_superseded_session_is_notified_and_cannot_change_the_instance(
     world: World,
 ) -> None:
     old, new = await world.connect(), await world.connect()
@@ -260,7 +260,7 @@ async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_n
     assert (record.health, record.suspect, record.session) == ("passing", False, "newer")
 
 
-async def test_who_takes_an_id_over_from_another_address_is_not_judged_by_the_older_one_s_checks(
+async def test_takeover_from_another_address_drops_the_old_checks(
     world: World,
 ) -> None:
     old, new = await world.connect(), await world.connect()
@@ -360,7 +360,7 @@ async def test_a_client_that_answers_pings_keeps_its_session_without_a_timer(
     assert usable(world) == ["o-1"]
 
 
-async def test_who_lost_its_session_by_silence_is_told_and_closed(world: World) -> None:
+async def test_silent_client_is_notified_of_session_expiry_and_disconnected(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", ttl_ms=9_000)
 

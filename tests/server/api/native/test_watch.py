@@ -49,7 +49,7 @@ async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
     assert {r.instance.id for each in parts for r in each.records} == {i.id for i in instances}
 
 
-async def test_what_changes_between_the_parts_of_a_snapshot_is_told_after_it(world: World) -> None:
+async def test_changes_during_a_chunked_snapshot_are_sent_after_it(world: World) -> None:
     peer = await world.connect()
     for part in range(6):
         ids = (f"o-{part}-{n}" for n in range(wire.RECORDS_PER_SNAPSHOT_MAX))
@@ -294,7 +294,7 @@ async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> Non
     assert wire.decode_drained(await peer.receive(wire.DRAINED, frame_id)) == wire.Drained(2, 0, 0)
 
 
-async def test_nobody_has_seen_what_it_was_not_sent(world: World) -> None:
+async def test_confirming_an_unsent_revision_does_not_complete_a_drain(world: World) -> None:
     peer, watcher = await world.connect(), await world.connect()
     await peer.register("orders", "o-1")
     watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))

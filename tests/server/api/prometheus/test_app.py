@@ -101,7 +101,7 @@ async def test_every_condition_must_hold_and_services_may_be_several(server: Mou
         ("POST", "/prometheus/sd", 405, "GET, HEAD"),
     ],
 )
-async def test_what_cannot_be_answered_is_refused_with_the_reason(
+async def test_invalid_request_is_rejected_with_a_reason(
     server: Mounted, method: str, path: str, status: int, message: str
 ) -> None:
     response = await server.request(path, status, method=method)

@@ -77,7 +77,7 @@ async def test_a_check_in_a_namespace_has_a_path_as_well(world: World) -> None:
         ({"kind": "manual", "args": ["rm"]}, "args"),
     ],
 )
-async def test_what_cannot_be_a_check_is_refused_by_field(
+async def test_invalid_check_is_rejected_with_the_field_name(
     world: World, body: Any, field: str
 ) -> None:
     await world.register("web", "web-1")
@@ -85,7 +85,7 @@ async def test_what_cannot_be_a_check_is_refused_by_field(
     assert problem["field"] == field
 
 
-async def test_what_is_not_there_is_not_found(world: World) -> None:
+async def test_unknown_instance_or_check_gets_404(world: World) -> None:
     await world.put(f"{WEB_1}/checks/c", HTTP, 404)
     await world.register("web", "web-1")
     for method, path in (("GET", "checks/c"), ("DELETE", "checks/c")):

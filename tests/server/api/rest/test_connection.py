@@ -84,7 +84,7 @@ async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_erro
     writer.close()
 
 
-async def test_who_reads_no_answer_gets_no_further_one(world: World) -> None:
+async def test_pipelined_requests_pause_until_the_client_reads(world: World) -> None:
     for one in range(80):
         await world.register("web", f"{one}", meta={f"{key}": "x" * 500 for key in range(8)})
     request = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n"
@@ -137,7 +137,7 @@ async def test_a_body_is_asked_for_and_may_come_in_chunks(world: World) -> None:
     writer.close()
 
 
-async def test_who_sends_a_body_that_nobody_wants_has_the_answer_all_the_same(
+async def test_oversized_body_gets_413(
     world: World,
 ) -> None:
     head = f"PUT {of('web')}/instances/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1500000\r\n\r\n"
@@ -147,7 +147,7 @@ async def test_who_sends_a_body_that_nobody_wants_has_the_answer_all_the_same(
     assert response.startswith(b"HTTP/1.1 413")
 
 
-def test_what_a_client_sent_cannot_become_a_header() -> None:
+def test_client_input_cannot_inject_a_header() -> None:
     head = head_of(404, [(b"x-consul-reason", b"no a\r\nSet-Cookie: b\0")])
 
     assert b"X-Consul-Reason: no a  Set-Cookie: b " in head.split(b"\r\n")

@@ -69,7 +69,7 @@ def test_each_error_has_a_status_of_its_own(
 
 
 @pytest.mark.parametrize("seconds", [0.1, 1.0, 2.5])
-def test_who_is_to_come_back_later_is_told_when(seconds: float) -> None:
+def test_overloaded_response_has_retry_after(seconds: float) -> None:
     response = error_response(Overloaded("x", retry_after=seconds))
 
     assert json.loads(bytes(response.body))["retry_after"] == seconds
@@ -431,7 +431,7 @@ async def test_a_client_that_hangs_up_within_its_body_is_forgotten(world: World)
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     ],
 )
-async def test_what_is_not_http_is_hung_up_on(world: World, request_: bytes) -> None:
+async def test_non_http_input_closes_the_connection(world: World, request_: bytes) -> None:
     raw = await world.raw(request_ + b"\r\n" * 2)
 
     assert raw == b"" or raw.startswith(b"HTTP/1.1 400")

@@ -59,7 +59,7 @@ def unescaped(text: str) -> str:
     st.text().filter(lambda text: "\r" not in text),
     st.floats(allow_nan=False),
 )
-async def test_whatever_a_label_holds_is_read_back(value: str, number: float) -> None:
+async def test_arbitrary_label_value_round_trips(value: str, number: float) -> None:
     metric = Metric("m", "gauge", "Help with \\ and\nlines.", [({"l": value}, number)])
 
     family = parsed((await exposition([metric], ())).decode())["m"]

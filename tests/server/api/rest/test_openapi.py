@@ -89,7 +89,7 @@ async def test_answers_are_as_described(world: World) -> None:
         ("unknown", 1),
     ],
 )
-async def test_what_the_description_rules_out_is_refused(
+async def test_body_that_violates_the_schema_is_rejected(
     world: World, field: str, value: object
 ) -> None:
     document = await world.get("/openapi.json")

@@ -14,7 +14,7 @@ from waypost.model import Health
 WEB_1 = of("web") + "/instances/web-1"
 
 
-async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
+async def test_resolve_returns_every_registered_field(world: World) -> None:
     output = {
         "host": "127.0.0.1",
         "port": world.port,
@@ -87,7 +87,7 @@ async def test_an_older_copy_touches_nothing_of_one_that_took_its_id_over(world:
     assert lease.ttl_ns == 5_000_000_000
 
 
-async def test_whoever_claims_the_highest_incarnation_keeps_nobody_else_out(world: World) -> None:
+async def test_highest_incarnation_does_not_block_later_registrations(world: World) -> None:
     await world.put(WEB_1, {**INSTANCE, "incarnation": 2**53 - 1}, 201)
 
     for port in (1, 2):
@@ -177,7 +177,7 @@ async def test_a_drained_instance_can_be_put_back(world: World) -> None:
     assert back["health"] == "passing"
 
 
-async def test_what_is_not_registered_cannot_be_changed(world: World) -> None:
+async def test_unknown_instance_cannot_be_changed(world: World) -> None:
     for operation, body in (
         ("renew", None),
         ("health", {"health": "passing"}),

@@ -110,7 +110,7 @@ def test_clients_close_their_idle_connections_before_the_server_does() -> None:
     assert max(keep_alive_s.values()) * 1_000 < server.IDLE_MS
 
 
-async def test_what_closes_an_idle_connection_is_that_limit(
+async def test_idle_connection_is_closed_after_the_idle_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(server, "IDLE_MS", 200)

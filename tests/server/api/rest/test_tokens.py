@@ -76,7 +76,7 @@ async def test_a_token_in_a_url_is_refused(server: Mounted) -> None:
     assert TOKEN not in refused.text
 
 
-async def test_who_has_no_token_may_do_what_he_was_given_by_where_he_comes_from(
+async def test_anonymous_grants_depend_on_client_address(
     server: Mounted,
 ) -> None:
     await server.register("orders", "o-1")
@@ -133,7 +133,7 @@ async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> 
                     await anext(lines)
 
 
-async def test_the_stream_of_an_admin_ends_when_he_is_one_no_more(server: Mounted) -> None:
+async def test_admin_stream_ends_when_the_identity_is_revoked(server: Mounted) -> None:
     await enforce(server)
     handle = server.registry.identities.handle
     bob = token_of(b"b" * 32)

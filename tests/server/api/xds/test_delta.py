@@ -36,14 +36,14 @@ def test_one_that_comes_back_and_knows_everything_is_told_so_once() -> None:
     assert stream.respond_to(CDS, DeltaRequest(CDS, initial={"same": "only"})) == ([], [])
 
 
-def test_what_is_asked_for_twice_is_told_twice() -> None:
+def test_repeated_subscription_resends_resource() -> None:
     stream = Stream(World("orders"))
 
     for _ in range(2):
         assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
 
 
-def test_what_is_left_and_asked_for_at_once_is_asked_for() -> None:
+def test_subscribe_wins_over_unsubscribe_in_the_same_request() -> None:
     world = World("orders")
     stream = Stream(world)
     stream.respond_to(EDS, DeltaRequest(EDS, ("orders",)))
@@ -53,21 +53,21 @@ def test_what_is_left_and_asked_for_at_once_is_asked_for() -> None:
     assert stream.touch(["orders"])
 
 
-def test_what_is_left_by_name_and_kept_by_a_wildcard_is_told_again() -> None:
+def test_unsubscribed_resource_is_resent_if_the_wildcard_covers_it() -> None:
     stream = Stream(World("orders", "billing"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders")))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("orders",))) == (["orders"], [])
 
 
-def test_what_was_left_by_name_and_no_wildcard_stands_for_is_said_to_be_gone() -> None:
+def test_unsubscribed_resource_is_removed_unless_the_wildcard_covers_it() -> None:
     stream = Stream(World("orders"))
     stream.respond_to(CDS, DeltaRequest(CDS, ("*", "billing")))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("billing",))) == ([], ["billing"])
 
 
-def test_what_can_be_no_service_is_said_to_be_gone_once() -> None:
+def test_invalid_service_name_is_reported_removed_once() -> None:
     stream = Stream(World())
 
     assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders:http",))) == ([], ["orders:http"])

@@ -101,9 +101,7 @@ records_of = st.lists(
 
 
 @given(records_of, st.randoms(use_true_random=False))
-def test_what_is_told_can_be_taken_by_every_client(
-    records: list[Record], rng: random.Random
-) -> None:
+def test_localities_are_valid_for_every_client(records: list[Record], rng: random.Random) -> None:
     localities = localities_of(records)
 
     received = [endpoint for locality in localities for endpoint in locality.endpoints]

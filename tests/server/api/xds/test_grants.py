@@ -74,7 +74,7 @@ def clusters(response: Any) -> list[str]:
     return [cluster_pb2.Cluster.FromString(each.value).name for each in response.resources]
 
 
-def test_who_shows_no_token_or_an_unknown_one_is_told_nothing(registry: Registry) -> None:
+def test_missing_or_unknown_token_is_unauthenticated(registry: Registry) -> None:
     registry.register("orders", "o-1")
     allow(registry, "ann", Grants(admin=True))
     early = Stream(registry)

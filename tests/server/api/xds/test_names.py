@@ -22,7 +22,7 @@ def test_a_target_names_a_service(requested: str, service: str) -> None:
     "requested",
     ["", "*", "orders:http", "xdstp://a/b/c", "or\nders"],
 )
-def test_what_can_be_no_service_is_none(requested: str) -> None:
+def test_invalid_resource_name_maps_to_no_service(requested: str) -> None:
     assert service_of(requested) == ""
 
 

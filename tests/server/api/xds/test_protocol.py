@@ -66,7 +66,7 @@ def test_one_that_does_not_answer_is_told_the_latest_once_it_does(protocol: Prot
 
 
 @BOTH
-def test_what_is_asked_for_at_once_is_told_in_the_order_in_which_it_is_used(
+def test_simultaneous_requests_are_answered_in_dependency_order(
     protocol: Protocol,
 ) -> None:
     client = client_of(protocol, "orders")
@@ -95,7 +95,7 @@ def test_a_service_that_goes_and_comes_back_changes_its_endpoints_only(protocol:
 
 @BOTH
 @pytest.mark.parametrize("kind", [CDS, EDS])
-def test_what_was_left_and_is_asked_for_again_is_told_again(protocol: Protocol, kind: str) -> None:
+def test_resubscribing_resends_resource(protocol: Protocol, kind: str) -> None:
     client = client_of(protocol, "orders", "billing")
     client.request(kind, "orders", "billing")
     client.settle()
@@ -110,7 +110,7 @@ def test_what_was_left_and_is_asked_for_again_is_told_again(protocol: Protocol, 
 
 
 @BOTH
-def test_what_was_left_while_a_response_was_on_its_way_is_told_again(protocol: Protocol) -> None:
+def test_resubscribing_during_an_in_flight_response_resends_resource(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
     client.request(EDS, "orders", "billing")
     client.settle()
@@ -125,7 +125,7 @@ def test_what_was_left_while_a_response_was_on_its_way_is_told_again(protocol: P
 
 
 @BOTH
-def test_what_was_left_by_name_stays_only_if_the_wildcard_lists_it(protocol: Protocol) -> None:
+def test_unsubscribed_resource_stays_only_if_the_wildcard_lists_it(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
     client.request(CDS, "orders", "unheard-of", wildcard=True)
     client.request(CDS, less=("orders", "unheard-of"))
@@ -218,7 +218,7 @@ def test_a_type_that_is_not_served_is_not_answered(protocol: Protocol) -> None:
 
 
 @BOTH
-def test_what_changed_comes_in_pieces_where_it_may(protocol: Protocol) -> None:
+def test_large_endpoint_response_is_split_into_chunks(protocol: Protocol) -> None:
     names = [f"s{n}" for n in range(10)]
     client = client_of(protocol, *names)
     client.world.size = RESPONSE_BYTES_MAX // 3
@@ -231,7 +231,7 @@ def test_what_changed_comes_in_pieces_where_it_may(protocol: Protocol) -> None:
 
 
 @BOTH
-def test_nobody_asks_for_names_without_end(protocol: Protocol) -> None:
+def test_number_of_subscribed_names_is_limited(protocol: Protocol) -> None:
     client = client_of(protocol)
 
     client.request(EDS, *(f"s{n}" for n in range(NAMES_MAX + 1)))
@@ -275,7 +275,7 @@ steps = st.lists(
 
 @BOTH
 @given(wildcard=st.booleans(), steps=steps)
-def test_whatever_crosses_the_client_ends_with_what_there_is(
+def test_client_converges_under_any_interleaving(
     protocol: Protocol, wildcard: bool, steps: list[tuple[str, ...]]
 ) -> None:
     client = client_of(protocol, "a")

@@ -157,6 +157,6 @@ def test_requests_are_read_whole() -> None:
     )  # fmt: skip
 
 
-def test_what_is_no_request_is_refused() -> None:
+def test_malformed_request_is_rejected() -> None:
     with pytest.raises(Invalid, match="DiscoveryRequest"):
         decode_sotw(b"\xff\xff\xff")

@@ -200,7 +200,7 @@ def test_a_host_name_is_told_once_and_left_out(
     assert "orders: 1 of 1 instances have a host name, such as 'db.internal'" in caplog.text
 
 
-def test_what_is_no_request_ends_the_stream(stream: Stream) -> None:
+def test_malformed_request_ends_the_stream(stream: Stream) -> None:
     stream.send_frame(b"\xff\xff\xff")
 
     with pytest.raises(grpc.RpcError) as failed:

@@ -16,7 +16,7 @@ def resource_names(stream: SotwStream, request: SotwRequest) -> list[str] | None
 
 @pytest.mark.parametrize(("kind", "names"), [(CDS, ()), (CDS, ("*",)), (EDS, ("orders",))])
 @pytest.mark.parametrize("takes", [True, False])
-def test_who_asks_again_as_if_he_had_nothing_is_told_all_of_it(
+def test_repeated_initial_request_resends_all_resources(
     kind: Kind, names: tuple[str, ...], takes: bool
 ) -> None:
     stream = SotwStream(World("orders"))
@@ -27,7 +27,7 @@ def test_who_asks_again_as_if_he_had_nothing_is_told_all_of_it(
             assert resource_names(stream, SotwRequest(kind, names, str(number), "v")) is None
 
 
-def test_who_wants_more_before_he_was_answered_is_not_told_twice() -> None:
+def test_extending_a_subscription_before_the_ack_sends_no_duplicates() -> None:
     stream = SotwStream(World("orders", "billing"))
     stream.receive(SotwRequest(EDS, ("orders",)))
     first = stream.take()

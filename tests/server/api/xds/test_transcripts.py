@@ -49,7 +49,7 @@ def receive(stream: SotwStream | DeltaStream, kind: str, sent: dict[str, tuple[s
 
 
 @pytest.mark.parametrize("transcript", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_what_was_recorded_is_what_is_said(transcript: Path) -> None:
+def test_responses_match_the_recorded_transcript(transcript: Path) -> None:
     world = World("orders")
     stream = (DeltaStream if "delta" in transcript.stem else SotwStream)(world)
 

@@ -244,7 +244,7 @@ def damaged(seed: int, count: int) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("seed", [0])
-def test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seed: int) -> None:
+def test_accepted_corrupt_writes_are_applied_as_in_python(seed: int) -> None:
     empty = Catalog()
     taken = [body for body in damaged(seed, 10_000) if is_taken(body, empty)]
     fast, reference = compiled_catalog(), Catalog()
@@ -262,5 +262,5 @@ if __name__ == "__main__":
     while speedups.IS_INSTALLED and time.monotonic() < end:
         seeds += 1
         test_a_log_gives_the_same_outcomes_and_snapshots_with_and_without_it(seeds)
-        test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seeds)
+        test_accepted_corrupt_writes_are_applied_as_in_python(seeds)
     print(f"{seeds} seeds: no difference")

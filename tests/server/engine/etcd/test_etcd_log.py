@@ -183,7 +183,7 @@ async def test_a_process_that_was_replaced_finds_out_without_writing(
         assert new.follower.end is None
 
 
-async def test_what_etcd_would_not_take_is_refused_by_its_size(settings: EtcdSettings) -> None:
+async def test_batch_too_large_for_etcd_is_rejected(settings: EtcdSettings) -> None:
     async with writer(settings) as a:
         await a.append(bytes(BATCH_BYTES_MAX), 1)
         await a.append(bytes(BATCH_BYTES_MAX + 1), 2)

@@ -7,7 +7,7 @@ from tests.server.engine.etcd.world import member, until
 from waypost._server.interop.etcd.settings import EtcdSettings
 
 
-async def test_what_was_acknowledged_is_there_after_a_restart(settings: EtcdSettings) -> None:
+async def test_acknowledged_writes_survive_a_restart(settings: EtcdSettings) -> None:
     async with member(settings) as a:
         for n in range(5):
             await a.register(n)

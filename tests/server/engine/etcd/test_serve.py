@@ -43,7 +43,7 @@ def serving(etcd: EtcdServer, name: str, *more: str) -> Iterator[tuple[dict[str,
         process.stdout.close()
 
 
-def test_what_one_process_registers_every_other_one_resolves(etcd: EtcdServer) -> None:
+def test_instance_registered_at_one_process_resolves_at_the_others(etcd: EtcdServer) -> None:
     with serving(etcd, "a") as (a, _), serving(etcd, "b") as (b, _):
         assert (a["engine"], a["durable"], a["data_dir"]) == ("etcd", True, "")
         assert a["cluster"] == b["cluster"]

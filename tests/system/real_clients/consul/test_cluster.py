@@ -84,7 +84,7 @@ def test_every_server_is_a_node_with_the_service_consul(
         assert sorted(agents.get(node, "status/peers").json()) == sorted(cluster.addresses)
 
 
-def test_what_one_server_has_written_another_reads_consistently(
+def test_consistent_read_sees_a_write_made_at_another_server(
     cluster: ClusterProcesses, agents: Agents
 ) -> None:
     one, other, _ = cluster.nodes.values()

@@ -21,7 +21,7 @@ def registry() -> Iterator[Registry]:
 
 
 @pytest.mark.parametrize("client", [dig, kdig])
-def test_what_is_too_long_for_a_datagram_comes_by_tcp(
+def test_answer_too_long_for_udp_is_served_over_tcp(
     registry: Registry, client: Callable[..., list[str]]
 ) -> None:
     for number in range(60):

@@ -29,7 +29,7 @@ def node():
     thread.stop()
 
 
-def test_what_java_registers_is_found_at_every_api_and_the_other_way_round(node, tmp_path: Path):
+def test_java_instances_are_visible_in_every_api_and_vice_versa(node, tmp_path: Path):
     with (
         Client("java", tmp_path, node.http_address, 8001) as java,
         waypost.connect(node.native_address, cache_dir=None) as native,
