@@ -1,1 +1,1 @@
-"""The registry server. It needs the extra ``waypost[server]``."""
+"""The registry server, which requires the ``waypost[server]`` extra."""

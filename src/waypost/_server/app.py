@@ -54,9 +54,15 @@ log = logging.getLogger("waypost.server")
 
 _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
 CHECK_EVERY_S: Final = 0.01
-"""How often a starting node checks for its peers. Short, because it delays every startup."""
+"""How often a starting node checks whether it has caught up with its peers.
+
+The interval is short because it adds to every startup.
+"""
 WARN_EVERY_NS: Final = 5_000_000_000
-"""How often it logs that it is still waiting. A normal election finishes well before that."""
+"""How often a starting node logs that it is still waiting.
+
+A normal election finishes well within this time.
+"""
 
 
 class Server:
@@ -99,7 +105,7 @@ class Server:
 
     @property
     def native_address(self) -> str:
-        """The address of the native port, or "" before the start."""
+        """The address of the native port, or "" if the server has not started."""
         return self.addresses.get("native", "")
 
     @property
@@ -108,7 +114,7 @@ class Server:
         return self.addresses.get("http", "")
 
     def listener(self, kind: type[_L]) -> _L | None:
-        """Return the running listener of a class, or None if there is none."""
+        """Return the running listener of the given class, or None if there is none."""
         return next((each for each in self._listeners if isinstance(each, kind)), None)
 
     async def start(self) -> None:
@@ -148,7 +154,7 @@ class Server:
         await self.node.stop()
 
     async def stop_listeners(self) -> None:
-        """Stop the listeners in reverse order, so the native one, which peers use, stops last."""
+        """Stop the listeners in reverse order, so that the port that peers use closes last."""
         if self._securing is not None:
             self._securing.cancel()
             await asyncio.gather(self._securing, return_exceptions=True)
@@ -161,7 +167,7 @@ class Server:
 
     async def _start_listeners(self, listeners: Iterable[Listener]) -> None:
         for listener in listeners:
-            self._listeners.append(listener)  # First, so that a partial start is cleaned up.
+            self._listeners.append(listener)  # Append first, so that a failed start is cleaned up.
             await listener.start()
 
     async def _open_links(self) -> None:
@@ -186,8 +192,8 @@ class Server:
         wants_tls = {config.https_port, config.xds_tls_port, config.dns_tls_port} != {None}
         if wants_tls and self._certificate is None and not keys.trusted:
             raise Invalid(
-                "TLS: this node has no certificate: add --secret-file, and it makes one, or your "
-                "own with --tls-cert and --tls-key",
+                "A TLS port is configured, but this node has no certificate. Pass --secret-file "
+                "to generate one, or provide your own with --tls-cert and --tls-key.",
                 field="tls-cert",
             )
         port = NativePort(config.host, config.native_port, keys)
@@ -238,12 +244,12 @@ class Server:
         self._securing = asyncio.create_task(self._follow_securing())
 
     async def _wait_for_peers(self) -> None:
-        """Wait while this node would report an empty registry, because it has not caught up."""
+        """Wait until the node has data or has confirmed that the registry is empty."""
         waiting_since = self._clock()
         while self.node.is_blank:
             if self._clock() - waiting_since > WARN_EVERY_NS:
                 waiting_since = self._clock()
-                log.warning("waiting for the other nodes: %s", self.node.unready_reason)
+                log.warning("Waiting for the other nodes: %s", self.node.unready_reason)
             await asyncio.sleep(CHECK_EVERY_S)
 
     async def _follow_securing(self) -> None:
@@ -254,7 +260,7 @@ class Server:
             try:
                 await self._open_secured_ports()
             except OSError as error:
-                log.error("no port for TLS: %s: restart this node with a free one", error)
+                log.error("Cannot open a TLS port (%s). Restart this node with a free port.", error)
             await has_changed.wait()
             has_changed.clear()
 
@@ -279,7 +285,7 @@ class Server:
         for listener in list(self._listeners):
             await listener.start_tls(certificate)
         if self.addresses.keys() & {"https", "dns_tls", "xds_tls"}:
-            help_ = "Seconds until the certificate for HTTPS and xDS ends."
+            help_ = "Seconds until the certificate for HTTPS and xDS expires."
             name = "waypost_certificate_left_seconds"
             self.registry.count_also(
                 lambda: [Metric(name, "gauge", help_, [({}, round(certificate.left_s()))])]
@@ -303,7 +309,7 @@ def _certificate_names(config: ServerConfig) -> set[str]:
 
 
 class ServerThread:
-    """A ``Server`` on a thread and an event loop of its own."""
+    """A ``Server`` that runs on a separate thread with its own event loop."""
 
     def __init__(
         self, config: ServerConfig, *, clock: Callable[[], int] = time.monotonic_ns
@@ -316,7 +322,7 @@ class ServerThread:
         self._thread = threading.Thread(target=self._run, name="waypost-registry", daemon=True)
 
     def start(self) -> "ServerThread":
-        """Start the registry.  Returns once its doors are open, or raises the error that it met."""
+        """Start the server and block until it is listening. Startup errors are raised here."""
         self._thread.start()
         self._started.wait()
         if self._failure is not None:
@@ -324,20 +330,20 @@ class ServerThread:
         return self
 
     def stop(self) -> None:
-        """Stop the registry and wait until it has released everything.  May be called twice."""
+        """Stop the server and wait for its thread to exit. Calling this again has no effect."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join()
 
     def submit(self, work: Coroutine[Any, Any, _T]) -> "Future[_T]":
-        """Run ``work`` on its event loop."""
+        """Schedule a coroutine on the server's event loop and return a future for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
     def _run(self) -> None:
         try:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(self._serve())
-        except BaseException as error:  # noqa: BLE001 - it is the starter's to hear
+        except BaseException as error:  # noqa: BLE001 - re-raised by start()
             self._failure = error
         finally:
             self._started.set()
@@ -352,13 +358,13 @@ class ServerThread:
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Return uvloop's event loop, or asyncio's where uvloop is not installed."""
+    """Create a uvloop event loop, or a standard asyncio loop if uvloop is not installed."""
     try:
         import uvloop
-    except ImportError:  # Windows
+    except ImportError:  # uvloop is not available on Windows.
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()
 
 
 def _log_fatal(error: BaseException) -> None:
-    log.critical("the registry in this process failed and answers no more: %s", error)
+    log.critical("The registry in this process has failed and no longer serves requests: %s", error)

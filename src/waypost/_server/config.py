@@ -15,7 +15,7 @@ NATIVE_PORT: Final = 8300
 HTTP_PORT: Final = 8500
 HTTPS_PORT: Final = 8501
 XDS_TLS_PORT: Final = 8503
-"""These four are Consul's ports for the same purposes, so its firewall rules keep working."""
+"""The four default ports match Consul's, so existing firewall rules keep working."""
 OPTIONAL_APIS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
 """The APIs that ``ServerConfig.without`` can disable."""
 
@@ -36,9 +36,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The APIs to disable, from ``OPTIONAL_APIS``."""
 
     https_port: int | None = None
-    """If None, see ``effective_https_port``."""
+    """The HTTPS port. If None, ``effective_https_port`` chooses the default."""
     xds_tls_port: int | None = None
-    """If None, see ``effective_xds_tls_port``."""
+    """The xDS TLS port. If None, ``effective_xds_tls_port`` chooses the default."""
     dns_tls_port: int | None = None
     tls_files: tuple[str, str] | None = None
     """The paths of a certificate and its key. By default a secured registry issues its own."""
@@ -71,11 +71,11 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def effective_xds_tls_port(self) -> int | None:
-        """The TLS port of xDS to open once the server has a certificate."""
+        """The xDS TLS port to open once the server has a certificate."""
         return self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self.xds_port)
 
     def _tls_port(self, port: int | None, default: int, plaintext_port: int | None) -> int | None:
-        """Default to a TLS port if other machines can reach the plaintext port."""
+        """Return ``port``, or a default if other machines can reach the plaintext port."""
         if port is not None or plaintext_port is None or is_loopback(self.host):
             return port
         return default if plaintext_port else 0

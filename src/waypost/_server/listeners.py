@@ -61,7 +61,7 @@ class ListenerContext(msgspec.Struct, frozen=True):
         self.addresses[name] = join_host_port(*address)
 
     def follow_auth_mode(self, set_mode: Callable[[AuthMode], None]) -> None:
-        """Call ``set_mode`` now, and whenever the mode or an identity changes."""
+        """Call ``set_mode`` now, and again whenever the security mode or an identity changes."""
 
         def notify() -> None:
             set_mode(self.node.catalog.mode)
@@ -71,7 +71,7 @@ class ListenerContext(msgspec.Struct, frozen=True):
 
 
 class Listener(ABC):
-    """The ports of one API."""
+    """The base class for listeners. A listener opens and closes the ports of one API."""
 
     @abstractmethod
     async def start(self) -> None:
@@ -86,7 +86,10 @@ class Listener(ABC):
 
 
 class NativeListener(Listener):
-    """The native protocol. Its port is already open, because peers use it while the node joins."""
+    """The listener for the native protocol.
+
+    The port is opened before this listener starts, because peers use it while the node joins.
+    """
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
@@ -104,7 +107,7 @@ class NativeListener(Listener):
 
 
 class HttpListener(Listener):
-    """The REST API, and the APIs that share its port."""
+    """The listener for the REST API and the other APIs that share the HTTP port."""
 
     def __init__(self, context: ListenerContext, port: int, nacos: "NacosServer | None") -> None:
         from waypost._server.api.http_server.dispatcher import ApiDispatcher
@@ -145,7 +148,10 @@ class HttpListener(Listener):
 
 
 class NacosListener(Listener):
-    """Nacos' gRPC API. Clients derive its ports from the HTTP ports, so it starts after HTTP."""
+    """The listener for the Nacos gRPC API.
+
+    It starts after the HTTP listener, because clients derive the gRPC ports from the HTTP ports.
+    """
 
     def __init__(self, context: ListenerContext) -> None:
         from waypost._server.api.nacos.server import NacosServer
@@ -168,7 +174,7 @@ class NacosListener(Listener):
 
 
 class DnsListener(Listener):
-    """DNS over UDP, TCP and TLS."""
+    """The listener for DNS over UDP, TCP and TLS."""
 
     def __init__(self, context: ListenerContext, port: int) -> None:
         from waypost._server.api.dns.server import DnsServer
@@ -194,7 +200,7 @@ class DnsListener(Listener):
 
 
 class XdsListener(Listener):
-    """xDS over gRPC. It may have only a TLS port."""
+    """The listener for xDS over gRPC. The plaintext port is optional."""
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
@@ -218,7 +224,7 @@ class XdsListener(Listener):
 
 
 class OperatorListener(Listener):
-    """The Unix socket for operators in the data directory."""
+    """The listener for the operator's Unix socket in the data directory."""
 
     def __init__(self, context: ListenerContext, http: "HttpServer | None") -> None:
         from waypost._server.api.http_server.operators import OperatorServer
@@ -318,6 +324,7 @@ def _import_xds() -> "type[XdsServer]":
         from waypost._server.api.xds.server import XdsServer
     except ModuleNotFoundError as error:
         raise Rejected(
-            f"xDS: {error.name} is not installed here: pip install grpcio xds-protos"
+            f"The xDS API requires {error.name}, which is not installed. Run 'pip install grpcio "
+            "xds-protos'."
         ) from None
     return XdsServer

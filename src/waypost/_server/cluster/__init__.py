@@ -1,1 +1,1 @@
-"""Founding a cluster, joining it, changing its members, and repairing it."""
+"""Cluster bootstrap, membership changes, backups and recovery."""

@@ -1,17 +1,17 @@
-"""How a new node finds its cluster, or founds it together with its peers.
+"""Find the cluster of a new node, or bootstrap one together with its peers.
 
-The nodes of an initial cluster (``--cluster``) ask each other whether they have a cluster.  Once
-the node with the lowest name has heard from every other one, and none of them has a cluster, it
-founds one: it makes the first epoch, with the node ids that it has heard.  It stores the epoch
-before it tells the others, and they store it before they begin.  A node that is told of a cluster
-without its own node id follows that cluster as a learner.  This happens if the node came late or
-its disk was wiped.
+The nodes of an initial cluster (``--cluster``) poll each other for an existing cluster. If all
+other nodes report that they have none, the node with the lowest name creates the first epoch from
+the node ids in their responses. It stores the epoch before announcing it, and the other nodes store
+it before they start. A node that finds a cluster without its own node id follows that cluster as a
+learner. This happens if the node started late or its disk was wiped.
 
-Invariants: node ids are drawn with the data directory, so a node whose disk was wiped is a new
-node, and never speaks for the promises of the old one.  An initial cluster founds only one cluster:
-only one of its nodes may do so, and only if *every* node says that it has none.
+Until the node has a cluster, its native port serves only bootstrap requests and returns
+``Unavailable`` to clients.
 
-Meanwhile, the native port answers other nodes that ask, and tells clients to wait.
+Invariants: Each data directory gets a random node id, so a node with a wiped disk is a new node and
+cannot break the promises of the old one. An initial cluster bootstraps at most once, because only
+one of its nodes may do so, and only after *every* node has reported that it has no cluster.
 """
 
 import asyncio
@@ -48,45 +48,47 @@ from waypost.errors import ProtocolViolation, Unavailable, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 0.2
+"""The interval between polls of a peer. It is short because it adds to the first startup."""
 REQUEST_TIMEOUT_S: Final = 1.0
+"""The timeout for one poll. A running peer responds from memory, so a second is ample."""
 _LOG_EVERY_S: Final = 5.0
+"""How often a waiting node logs its progress. A normal bootstrap finishes before the first line."""
 _T = TypeVar("_T")
 
 
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that is looking for its cluster."""
+    """A node that is looking for its cluster."""
 
     name: str
     nid: int
     address: str
     members: dict[str, str]
-    """The initial cluster: the address of each node, by name; may be empty."""
+    """The address of each node in the initial cluster, by name. It is empty when joining."""
     seeds: tuple[str, ...] = ()
-    """Addresses of nodes of the cluster to join (``--join``)."""
+    """The addresses of existing cluster nodes to join (``--join``)."""
     engine: str = "raft"
 
 
 class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster that a node belongs to from now on."""
+    """The cluster that a node has found or bootstrapped."""
 
     cluster: str
     epoch: Epoch
     released: bool
     addresses: dict[int, str] = {}
-    """The addresses of other nodes, as far as the node that answered knows them."""
+    """The node addresses that the responding peer reported, by node id."""
     is_initial_member: bool
-    """Whether this is the first epoch and this node is a member, so that it may start right
-    away."""
+    """Whether this node is a member of the first epoch and can therefore start immediately."""
 
 
 Commit = Callable[[BootstrapResult], None]
-"""Stores what was found; it is durable when this returns."""
+"""A callback that stores the result durably before it returns."""
 
 
 async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> BootstrapResult:
-    """Find or found the cluster of ``node``; returns once this is stored.
+    """Find or bootstrap the cluster of ``node``, and return the result once it is stored.
 
-    Until the doors take over ``port``, other nodes are answered there.
+    Bootstrap requests from peers are served on ``port`` until the native API takes it over.
     """
     search = _ClusterSearch(node, commit, port.keys)
     loop = asyncio.get_running_loop()
@@ -103,7 +105,7 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
 
 
 class _ClusterSearch:
-    """What one node has heard from the others so far."""
+    """The state of one node's search for its cluster."""
 
     def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
         self.node = node
@@ -111,19 +113,19 @@ class _ClusterSearch:
         self.found: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
         self._commit = commit
         self._without_cluster: dict[str, tuple[int, bytes]] = {}
-        """The other nodes that have no cluster either, with their node ids and keys."""
+        """The node id and key of each peer that has reported having no cluster, by name."""
         self._problems: dict[str, str] = {}
 
     @property
     def question(self) -> bytes:
-        """The frame that asks another node for its cluster."""
+        """The encoded bootstrap request frame."""
         node = self.node
         names = sorted(node.members)
         request = BootstrapRequest(PEER_VERSION, node.nid, node.name, node.address, names)
         return encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
 
     async def poll(self, address: str) -> None:
-        """Ask one other node until a cluster is found."""
+        """Poll one peer until a cluster is found."""
         while not self.found.done():
             try:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -131,25 +133,25 @@ class _ClusterSearch:
                 self._problems.pop(address, None)
                 self._take_response(response, key, address)
             except (OSError, TimeoutError, ValueError, WaypostError) as error:
-                self._problems[address] = str(error) or "no answer"
+                self._problems[address] = str(error) or "no response"
                 self._without_cluster = {
                     k: v for k, v in self._without_cluster.items() if self._at(k) != address
                 }
             await asyncio.sleep(RETRY_S)
 
     async def keep_logging(self) -> None:
-        """Log from time to time what the node is waiting for."""
+        """Periodically log which nodes this node is waiting for."""
         while True:
             await asyncio.sleep(_LOG_EVERY_S)
             log.warning("%s", self.waiting)
 
     @property
     def waiting(self) -> str:
-        """What the node is waiting for, for people."""
+        """A message that lists the nodes that this node is waiting for, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
         who = ", ".join(missing) or ", ".join(self.node.seeds) or min(self.node.members)
         why = "; ".join(f"{at}: {what}" for at, what in sorted(self._problems.items()))
-        return f"waiting for {who} to start" + (f" ({why})" if why else "")
+        return f"Waiting for {who} to start." + (f" Last errors: {why}" if why else "")
 
     @property
     def _known_names(self) -> set[str]:
@@ -168,7 +170,10 @@ class _ClusterSearch:
                 self._without_cluster[response.name] = response.nid, key
                 self._bootstrap_if_complete()
             else:
-                self._problems[address] = f"it calls itself {response.name!r}: check the names"
+                self._problems[address] = (
+                    f"The node at this address is named {response.name!r}. Check the names in "
+                    "--cluster."
+                )
 
     def _join(self, response: BootstrapResponse) -> None:
         epoch = decode_epoch(response.epoch)
@@ -176,7 +181,7 @@ class _ClusterSearch:
             epoch.number == 1 and epoch.first == 1 and self.node.nid in epoch.members
         )
         if not is_initial_member:
-            log.info("cluster %s exists: following it", response.cluster)
+            log.info("Found the existing cluster %s. Following it as a learner.", response.cluster)
         self._settle(
             BootstrapResult(
                 cluster=response.cluster,
@@ -197,10 +202,16 @@ class _ClusterSearch:
             nid: Peer(name, node.members[name], key) for name, (nid, key) in sorted(known.items())
         }
         if len(members) != len(known):
-            self._problems["node ids"] = "two nodes have the same: was a directory copied?"
+            self._problems["node ids"] = (
+                "Two nodes have the same id. Check whether a data directory was copied."
+            )
             return
         epoch = Epoch(int(cluster, 16), 1, node.engine, members, 1, node.nid)
-        log.info("%s have all answered: cluster %s begins", ", ".join(sorted(known)), cluster)
+        log.info(
+            "All nodes have responded (%s). Bootstrapping cluster %s.",
+            ", ".join(sorted(known)),
+            cluster,
+        )
         self._settle(
             BootstrapResult(cluster=cluster, epoch=epoch, released=False, is_initial_member=True)
         )
@@ -208,19 +219,19 @@ class _ClusterSearch:
     def _settle(self, cluster: BootstrapResult) -> None:
         try:
             self._commit(cluster)
-        except Exception as error:  # noqa: BLE001 - the caller gets it
+        except Exception as error:  # noqa: BLE001 - re-raised by find_cluster()
             self.found.set_exception(error)
         else:
             self.found.set_result(cluster)
 
     def respond(self, request: BootstrapRequest) -> BootstrapResponse:
-        """Answer another node that is looking for its cluster."""
+        """Build the response for a peer that is looking for its cluster."""
         node = self.node
         if request.names != sorted(node.members) and request.names:
             raise Unavailable(
-                f"{node.name} was started for {', '.join(sorted(node.members)) or 'a join'}, and "
-                f"{request.name} for {', '.join(request.names)}: start all of them with the same "
-                "--cluster"
+                f"The initial clusters differ. Node {node.name} was started with "
+                f"{', '.join(sorted(node.members)) or '--join'}, and node {request.name} with "
+                f"{', '.join(request.names)}. Start all nodes with the same --cluster."
             )
         if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
             return response_for(node.nid, node.name, self.found.result())
@@ -228,7 +239,7 @@ class _ClusterSearch:
 
 
 def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
-    """The answer of a node that belongs to a cluster."""
+    """Build the bootstrap response of a node that belongs to a cluster."""
     epoch = encode_epoch(cluster.epoch)
     return BootstrapResponse(PEER_VERSION, nid, name, cluster.cluster, epoch, cluster.released)
 
@@ -236,7 +247,7 @@ def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResp
 async def send_request(
     address: str, question: bytes, keys: NodeKeys
 ) -> tuple[BootstrapResponse, bytes]:
-    """Ask one node; returns its answer, and the key that it has proved to own."""
+    """Send a bootstrap request, and return the response and the peer's authenticated key."""
     host, port = split_host_port(address)
     with contextlib.closing(_OneQuestion()) as connection:
         transport, _ = await asyncio.get_running_loop().create_connection(
@@ -250,7 +261,7 @@ async def send_request(
 
 
 async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
-    """Show an invite, but only to a node that has proved the fingerprint."""
+    """Exchange an invite for the cluster secret, after verifying the node's fingerprint."""
     with contextlib.closing(_OneQuestion()) as connection:
         async with asyncio.timeout(wire.DEADLINE_MS / 1000):
             await connect_to_node(connection, address, fingerprint)
@@ -259,7 +270,7 @@ async def redeem_invite(address: Address, fingerprint: str, invited: Invited) ->
 
 
 class _OneQuestion(asyncio.Protocol):
-    """A connection for one question and its answer."""
+    """A connection for a single request and its response."""
 
     def __init__(self) -> None:
         self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
@@ -276,8 +287,8 @@ class _OneQuestion(asyncio.Protocol):
                         raise error_of(wire.decode_fault(body))
                     return decode(body)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Unavailable(f"this is not a Waypost node: {error}") from None
-        raise ConnectionResetError("closed without an answer")
+            raise Unavailable(f"The server is not a Waypost node ({error}).") from None
+        raise ConnectionResetError("The connection closed without a response.")
 
     def close(self) -> None:
         if self._transport is not None:
@@ -295,7 +306,7 @@ class _OneQuestion(asyncio.Protocol):
 
 
 class _BootstrapPeer(asyncio.Protocol):
-    """A connection from another node or a client, while this node has no cluster."""
+    """An incoming connection from a peer or client while this node has no cluster."""
 
     def __init__(self, search: _ClusterSearch) -> None:
         self._search = search
@@ -304,7 +315,7 @@ class _BootstrapPeer(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        # Who has had an answer has no more to ask here.
+        # One request is all that a peer needs here, so don't let connections linger.
         asyncio.get_running_loop().call_later(wire.DEADLINE_MS / 1000, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:
@@ -318,8 +329,8 @@ class _BootstrapPeer(asyncio.Protocol):
         fingerprint = self._search.keys.fingerprint
         try:
             if kind != BOOTSTRAP:
-                why = "its log says why" if fingerprint else self._search.waiting
-                raise Unavailable(f"this node has no cluster yet: {why}")
+                why = "Check its log for the reason." if fingerprint else self._search.waiting
+                raise Unavailable(f"This node has no cluster yet. {why}")
             require_secret(peer_credentials(self._transport), fingerprint)
             response = self._search.respond(peer_frames.decode_bootstrap_request(body))
         except WaypostError as error:

@@ -1,14 +1,14 @@
-"""Moves clients from nodes that have too many to nodes that have few.
+"""Move clients from overloaded nodes to nodes with fewer clients.
 
-Clients that lose their node go to the others, and would stay there.  The node that was restarted
-last would have none, and the next node to fail would take most of them with it.
+Clients that fail over to another node do not return on their own. Without rebalancing, the last
+node to restart would have no clients, and the next node failure could affect most of them.
 
-Nothing moves until no node has come or gone for ``QUIET_NS``, because a rolling restart moves
-clients often enough.  After that, a node with clearly more than its share sends the surplus to
-nodes that have less, at a steady pace.  Each node moves only its own surplus, so all of them
-together never move too many.
+Rebalancing starts only after the set of nodes has been stable for ``QUIET_NS``, because a rolling
+restart already moves clients repeatedly. A node that is clearly above its share then redirects the
+surplus at a steady rate. Each node moves only its own surplus, so the cluster as a whole never
+moves too many clients.
 
-This module has no clock and no network.
+This module does no I/O and reads no clock.
 """
 
 import logging
@@ -17,18 +17,24 @@ from typing import Final
 log = logging.getLogger("waypost.cluster")
 
 QUIET_NS: Final = 20_000_000_000
+"""How long the set of nodes must be stable before clients move.
+
+It is meant to exceed the pause between two steps of a rolling restart.
+"""
 REPORT_NS: Final = 3_000_000_000
-"""A node that has not reported its number of clients for longer gets no clients."""
+"""The maximum age of a peer's client count. A peer that misses three reports receives no clients.
+"""
 SHARE_MAX: Final = 1.1
-"""A node with fewer than this many times its share keeps its clients."""
+"""A node sheds clients only above this multiple of its fair share, so normal churn moves none."""
 SURPLUS_MIN: Final = 4
-"""A smaller surplus is not worth moving."""
+"""The minimum surplus to move. A smaller imbalance is not worth the reconnections."""
 STEPS: Final = 12
-"""In about how many steps the surplus is moved."""
+"""The approximate number of one-second steps over which a surplus moves, to spread reconnections.
+"""
 
 
 class ClientRebalance:
-    """What one node knows of the clients of its peers."""
+    """Tracks the client counts of a node's peers and decides which clients to move."""
 
     def __init__(self) -> None:
         self._reports: dict[str, tuple[int, int]] = {}
@@ -37,13 +43,13 @@ class ClientRebalance:
         self._pace = 0
 
     def reported(self, address: str, clients: int, now_ns: int) -> None:
-        """The node at this address has reported how many clients it has."""
+        """Record the client count that the node at ``address`` reported."""
         self._reports[address] = clients, now_ns
 
     def due(self, own: int, now_ns: int) -> list[str]:
-        """With ``own`` clients here, return the address to which each surplus client should go.
+        """Return one target address for each client to move now, given ``own`` local clients.
 
-        This must be called once a second.
+        Call this once per second.
         """
         peers = {
             address: count
@@ -61,7 +67,9 @@ class ClientRebalance:
             return []
         if not self._pace:
             self._pace = -(-surplus // STEPS)
-            log.info("this node has %d clients: %d of them are sent to other nodes", own, surplus)
+            log.info(
+                "This node has %d clients and is moving %d of them to other nodes.", own, surplus
+            )
         addresses: list[str] = []
         for _ in range(min(surplus, self._pace)):
             emptiest = min(peers, key=peers.__getitem__)

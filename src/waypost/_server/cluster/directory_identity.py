@@ -1,6 +1,6 @@
-"""The identity file of a data directory: its cluster, its node and the node's name.
+"""The identity file of a data directory, which stores the cluster id, node id and node name.
 
-It is written before anything else, either whole or not at all.
+The file is written atomically, before any other data.
 """
 
 import secrets
@@ -21,28 +21,28 @@ FORMAT: Final = 2
 class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
     cluster: str
-    """16 hexadecimal digits; empty until the node has found its cluster."""
+    """The cluster id as 16 hexadecimal digits, or empty until the node has found its cluster."""
     node: str
     nid: int
-    """Drawn at random for each new directory, so a node whose disk was wiped is a new node."""
+    """The node id. It is random for each new directory, so a wiped node counts as a new node."""
     epoch: Epoch | None = None
-    """The epoch that the node was told of when it found its cluster: the first one, or a newer
-    one."""
+    """The epoch that was current when the node found its cluster."""
     addresses: dict[int, str] = {}
-    """The addresses of the nodes at that time, by node id; an epoch of a single node has none."""
+    """The node addresses at that time, by node id. A single-node epoch does not store an address.
+    """
     has_peers: bool = False
-    """Whether other members can repair damage here."""
+    """Whether the node has peers from which it can repair a damaged log."""
     bootstraps_secured: bool = msgspec.field(default=False, name="founds_secured")
-    """Whether this node has founded a registry that is secured by the first entry of its log."""
+    """Whether this node bootstrapped a registry whose first log entry must secure it."""
 
 
 def generate_nid() -> int:
-    """Draw the node id of a new directory: a random number of 32 bits, but not 0."""
+    """Generate a random, nonzero 32-bit node id."""
     return secrets.randbelow((1 << 32) - 1) + 1
 
 
 def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
-    """Read the identity file; None in an empty directory."""
+    """Read the identity file. Return None if it does not exist."""
     if IDENTITY not in disk.names():
         return None
     file = disk.open(IDENTITY)
@@ -51,23 +51,23 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
         int(identity.cluster or "0", 16)
     except (msgspec.MsgspecError, ValueError) as error:
         raise CorruptData(
-            f"{directory}/{IDENTITY} cannot be read ({error}): restore it from a backup, or write "
-            f'{{"format": {FORMAT}, "cluster": "<16 hex digits>", "node": "<name>", "nid": '
-            "<number>}, with the cluster and, as nid, the node that 'waypost snapshot inspect "
-            f"{directory} --json' tells"
+            f"{directory}/{IDENTITY} cannot be read ({error}). Restore it from a backup, or "
+            f'recreate it as {{"format": {FORMAT}, "cluster": "<16 hex digits>", "node": '
+            f'"<name>", "nid": <number>}}. \'waypost snapshot inspect {directory} --json\' '
+            "shows the cluster, and shows the nid as 'node'."
         ) from None
     finally:
         disk.close(file)
     if identity.format != FORMAT:
         raise CorruptData(
-            f"{directory} was written in format {identity.format}, and this version of Waypost "
-            f"reads format {FORMAT}: upgrade Waypost, or start the version that wrote it"
+            f"{directory} uses format {identity.format}, but this version of Waypost reads format "
+            f"{FORMAT}. Upgrade Waypost, or run the version that wrote the directory."
         )
     return identity
 
 
 def has_cluster(directory: str) -> bool:
-    """Whether the node of a data directory has founded or found its cluster."""
+    """Return True if a data directory already belongs to a cluster."""
     if not (Path(directory) / IDENTITY).exists():
         return False
     identity = read_identity(ReadOnlyDisk(Path(directory)), directory)
@@ -75,10 +75,10 @@ def has_cluster(directory: str) -> bool:
 
 
 def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
-    """Write the identity file; it is durable when this returns."""
+    """Write the identity file atomically and sync it to disk."""
     temporary = f"{IDENTITY}.tmp"
     if temporary in disk.names():
-        disk.unlink(temporary)  # from a start that was interrupted
+        disk.unlink(temporary)  # An interrupted start left this file behind.
     file = disk.create(temporary, 0)
     disk.write(file, [msgspec.json.encode(identity)], 0)
     disk.sync(file)

@@ -1,14 +1,15 @@
-"""Restores a cluster that has lost the majority of its members for good.
+"""Recover a cluster that has permanently lost a majority of its members.
 
-This is an operator's last resort, and all nodes must be stopped.  Among the data directories of the
-survivors, the most up-to-date log is chosen, by its epoch, the ballot of its last entry and its
-length.  It holds every entry that any survivor knows to be committed.  A *forced epoch* is then
-written into the directories.  Its members are the survivors that hold exactly this log.  Its number
-is higher than any before, and its lineage is new, so that no message and no node of the old cluster
-is mistaken for one of the new one.
+This is a last resort, and all nodes must be stopped first. Recovery selects the most up-to-date log
+among the surviving data directories, comparing the epoch, the ballot of the last entry and the
+length. That log contains every entry that any survivor knows to be committed.
 
-This may lose writes that a majority acknowledged and no survivor holds.  It may also keep writes
-that were never acknowledged.  The survivors cannot tell, so a person must decide.
+A *forced epoch* is then written to the directories of the survivors that have exactly this log, and
+they become its members. The epoch has a higher number than all earlier ones and a new lineage, so
+messages and nodes from the old cluster are never accepted by the new one.
+
+Recovery can lose acknowledged writes that no survivor has, and can keep writes that were never
+acknowledged. The survivors cannot detect either case, so an operator must make the decision.
 """
 
 import secrets
@@ -27,53 +28,56 @@ from waypost._server.cluster.inspection import Inspection, inspect_directory, is
 from waypost.errors import CorruptData, Invalid
 
 REPLACES_ETCD = "raft"
-"""The engine of the survivors if their log was in an etcd that is lost."""
+"""The engine that the survivors use if their log was stored in an etcd cluster that is now lost."""
 
 
 class Survivor(msgspec.Struct, frozen=True):
-    """One data directory, and what happens to it."""
+    """A surviving data directory and its role in the recovery."""
 
     path: Path
     findings: Inspection
     name: str
     is_taken: bool
-    """Whether it becomes a member of the forced epoch."""
+    """Whether the node becomes a member of the forced epoch."""
     why: str
-    """Why it does not, and what to do with it."""
+    """The reason why the node is excluded and how to rejoin it, or empty if it is included."""
     dropped: int
-    """How many entries of its log are not in the forced epoch."""
+    """The number of entries in the node's log that the recovery discards."""
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """What a recovery would write, and where."""
+    """A recovery plan, which consists of the forced epoch and the affected directories."""
 
     survivors: list[Survivor]
     epoch: Epoch
     last: Index
-    """The last entry that is kept."""
+    """The index of the last retained entry."""
     surely: Index
-    """Everything up to here is known to be committed."""
+    """The highest index that is known to be committed."""
     members_before: int
     is_needed: bool
-    """False if the survivors are a majority, and only need to be started.  If the log is in an
-    etcd, the directories cannot tell, and this is True."""
+    """False if the survivors form a majority and only need to be restarted.
+
+    This is always True for the etcd engine, because the directories do not show whether etcd is
+    lost.
+    """
 
 
 def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
-    """Inspect the data directories, and return what a recovery from them would do."""
+    """Inspect the data directories and return a recovery plan, without changing them."""
     found = [(path, inspect_directory(path)) for path in paths]
     _require_same_cluster(found)
     best = max((each for _, each in found), key=_log_position)
     if best.directory.unreadable or best.directory.is_suspect or best.directory.contents is None:
         raise CorruptData(
-            f"{best.directory.path}: it has the newest log, but part of it cannot be read "
-            f"({'; '.join(best.directory.damage) or 'promises may be missing'}): leave it out to "
-            "go on from an older one, or restore a backup"
+            f"{best.directory.path} has the newest log, but part of it cannot be read "
+            f"({'; '.join(best.directory.damage) or 'promises may be missing'}). Omit this "
+            "directory to recover from an older log, or restore a backup."
         )
     now = best.boot.epoch
     if now is None:
         raise Invalid(
-            f"{best.directory.path}: it has not begun any epoch: restore a backup instead",
+            f"The node in {best.directory.path} never started an epoch. Restore a backup instead.",
             field="data directory",
         )
     last = _last_retained(best)
@@ -105,7 +109,7 @@ def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
 
 
 def force(recovery: Recovery) -> None:
-    """Write the forced epoch into each chosen directory, each in one atomic write."""
+    """Write the forced epoch to each included directory, atomically per directory."""
     epoch = recovery.epoch
     number = epoch.number
     hard = HardState(Ballot(number, 0, 0), Ballot(number, 0, 0), recovery.last)
@@ -136,20 +140,20 @@ def _require_same_cluster(found: Sequence[tuple[Path, Inspection]]) -> None:
     clusters = {each.directory.cluster for _, each in found}
     if len(clusters) > 1:
         raise Invalid(
-            f"data directories: they belong to {len(clusters)} clusters, {', '.join(clusters)}: "
-            "name those of one",
+            f"The data directories belong to {len(clusters)} different clusters "
+            f"({', '.join(clusters)}). Pass only the directories of one cluster.",
             field="data directory",
         )
     if len({each.node for _, each in found}) < len(found):
         raise Invalid(
-            "data directories: two of them belong to the same node, so one is a copy: leave one "
-            "out",
+            "Two data directories belong to the same node, so one of them is a copy. Omit the "
+            "copy.",
             field="data directory",
         )
     for path, each in found:
         if each.directory.in_use_by:
             raise Invalid(
-                f"{path}: process {each.directory.in_use_by} uses it: stop every node first",
+                f"{path} is in use by process {each.directory.in_use_by}. Stop every node first.",
                 field="data directory",
             )
 
@@ -169,7 +173,7 @@ def _newest_number(found: Inspection) -> int:
 
 
 def _last_retained(best: Inspection) -> Index:
-    """The last entry of the log, or the first Seal of its epoch if there is one."""
+    """Return the index of the seal entry that ends the current epoch, or else the last index."""
     epoch = best.boot.epoch
     assert epoch is not None
     for entry in best.boot.entries:
@@ -184,7 +188,7 @@ def _entry_at(found: Inspection, index: Index) -> Entry | None:
 
 
 def _identity_at(found: Inspection, index: Index) -> tuple[Ballot, int] | None:
-    """What identifies an entry and all entries before it; None if it is not there."""
+    """Return the ballot and chained checksum that identify the log up to ``index``, or None."""
     if index == found.boot.snap.index:
         snap = found.boot.snap
         return (snap.ballot, snap.chain) if snap.ballot != NO_BALLOT else None
@@ -200,18 +204,18 @@ def _survivor(path: Path, found: Inspection, best: Inspection, last: Index) -> S
     dropped = max(found.directory.last - _shared(found, best, last), 0)
     why = ""
     if peer is None:
-        why = "it was not a voting member"
+        why = "This node was not a voting member."
     elif found.directory.unreadable or found.directory.is_suspect:
-        why = "part of it cannot be read"
+        why = "Part of this directory cannot be read."
     elif found is not best and _identity_at(found, last) != _identity_at(best, last):
-        why = f"it does not hold the log up to {last}"
+        why = f"This node does not have the log up to entry {last}."
     if why:
-        why += ": empty it, and start that node with --join"
+        why += " Empty the directory and start the node with --join."
     return Survivor(path, found, name, not why, why, dropped)
 
 
 def _shared(found: Inspection, best: Inspection, last: Index) -> Index:
-    """The last entry that this log has in common with the best one."""
+    """Return the index of the last entry that this log shares with the best log."""
     for index in range(min(found.directory.last, last), found.boot.snap.index, -1):
         mine = _identity_at(found, index)
         if mine is not None and mine == _identity_at(best, index):

@@ -1,4 +1,4 @@
-"""Where a starting node gets its cluster's secret from: its disk, a file, an invite, or chance."""
+"""Obtain the cluster secret at startup from disk, a file or an invite, or generate a new one."""
 
 import asyncio
 import logging
@@ -22,7 +22,7 @@ log = logging.getLogger("waypost.cluster")
 
 
 async def open_keys(config: NodeConfig) -> NodeKeys:
-    """The keys of a node.  Raises ``Invalid`` if the options contradict its data directory."""
+    """Load or create a node's keys. Raise ``Invalid`` if the options conflict with its data."""
     keys = NodeKeys(config.data_dir, config.name)
     is_new = not (config.data_dir and has_cluster(config.data_dir))
     given = read_cluster_secret(config.secret_file) if config.secret_file else None
@@ -33,7 +33,7 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
             _require_same(keys, config.invite.fingerprint, config.data_dir, "--join")
     elif given is not None and is_new:
         keys.use(given)
-    elif given is not None:  # its peers may not have it yet: 'waypost secure' is the next step
+    elif given is not None:  # Peers may lack the secret, so only stage it until 'waypost secure'.
         keys.stage(given)
         keys.given = given
     elif config.invite is not None:
@@ -46,20 +46,20 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
 def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) -> None:
     if keys.was_used(fingerprint):
         log.warning(
-            "%s is from before a rotation: the present secret is in %s",
+            "The secret in %s predates a rotation. The current secret is in %s.",
             option,
             secret_path(data_dir),
         )
     elif fingerprint not in (keys.fingerprint, *keys.staged):
         raise Invalid(
-            f"secret: {data_dir} belongs to a cluster with another secret than {option} says: "
-            "leave that out; or, if this node has missed a rotation, empty the directory",
+            f"{data_dir} belongs to a cluster whose secret does not match {option}. Omit that "
+            "option, or empty the directory if this node missed a rotation.",
             field="secret",
         )
 
 
 async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
-    """Ask the nodes in turn until one hands out the secret; raises ``Rejected``."""
+    """Try the invite on each node until one returns the secret, or raise ``Rejected``."""
     request = signing_request(keys.own_key, sha256_of(invite.token))
     complaints: set[str] = set()
     while True:
@@ -69,10 +69,10 @@ async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
                     address, invite.fingerprint, Invited(invite.token, name, request)
                 )
             except (OSError, Unavailable) as error:
-                complaint = f"{address}: {str(error) or 'no answer'}"
+                complaint = f"{address}: {str(error) or 'no response'}"
                 if complaint not in complaints:
                     complaints.add(complaint)
-                    log.warning("waiting for a node to take the invite (%s)", complaint)
+                    log.warning("Waiting for a node to accept the invite (%s).", complaint)
                 await asyncio.sleep(RETRY_S)
             else:
                 previous = ClusterSecret(admitted.previous) if admitted.previous else None

@@ -1,9 +1,9 @@
-"""Reads what a snapshot file or a data directory holds, without changing anything.
+"""Inspect a snapshot file or a data directory without modifying it.
 
-A directory is read as at a start: first the newest intact snapshot, then the log.  Damage is
-reported and not repaired.  ``contents`` is the registry as of the last entry that is known to be
-committed.  A node with peers may hold later entries, and only its cluster can decide whether they
-are committed.
+A directory is read in the same order as at startup: the newest intact snapshot, then the log.
+Damage is reported but not repaired. ``contents`` describes the registry at the last entry known to
+be committed. A node with peers may have later entries, and only its cluster can decide whether
+those are committed.
 """
 
 from pathlib import Path
@@ -26,7 +26,7 @@ from waypost.errors import CorruptData, Invalid, WaypostError
 
 
 class Contents(msgspec.Struct, frozen=True, kw_only=True):
-    """What a registry holds at a revision."""
+    """A summary of the registry's state at one revision."""
 
     revision: Index
     services: int
@@ -36,23 +36,22 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     keys: int
     digest: str
-    """Equal if and only if the state is equal; at the same revision, all nodes must have the
-    same."""
+    """A hash of the complete state. All nodes must have the same digest at the same revision."""
 
 
 class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
-    """An epoch, for people and programs."""
+    """An epoch in a form suitable for display and JSON output."""
 
     lineage: str
     number: int
     engine: str
     members: dict[str, str]
-    """Addresses by name."""
+    """The address of each member, by name."""
     first: Index
 
 
 class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
-    """One snapshot file."""
+    """The metadata of one snapshot file."""
 
     file: str
     bytes: int
@@ -61,42 +60,41 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
     epoch: EpochReport | None
     sha256: str
     damage: str
-    """Empty if it is intact."""
+    """A description of the damage, or empty if the file is intact."""
 
 
 class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
-    """What one data directory holds."""
+    """The report on one data directory."""
 
     path: str
     cluster: str
     node: int
     in_use_by: str
-    """The process that uses the directory; if there is one, this report may be inconsistent."""
+    """The process that is using the directory, if any. The report may then be inconsistent."""
     epoch: EpochReport | None
     left: EpochReport | None
-    """A newer epoch that the node knows of and has not started."""
+    """A newer epoch that the node has learned about but not started."""
     snapshots: list[SnapshotFile]
     segments: int
     log_bytes: int
     first: Index
-    """The first entry of the log after the snapshot."""
+    """The index of the first log entry after the snapshot."""
     last: Index
     last_ballot: str
     commit: Index
-    """Entries up to here are known to be committed."""
+    """The highest index that is known to be committed."""
     unreadable: list[Index]
     is_suspect: bool
-    """Whether acknowledged writes or promises may be missing."""
+    """Whether acknowledged writes or election promises may be missing."""
     damage: list[str]
     contents: Contents | None
-    """The registry as of the last entry that is known to be committed."""
+    """The state at the last entry that is known to be committed."""
     whole: Contents | None
-    """The registry as of the last entry of the log, committed or not; None if this is the same, or
-    unreadable."""
+    """The state including uncommitted entries, or None if there are none or they are unreadable."""
 
 
 class Inspection(msgspec.Struct, frozen=True):
-    """The report on a directory, and the data that it was made from."""
+    """A directory report, together with the recovered data that it is based on."""
 
     directory: DirectoryContents
     boot: Boot
@@ -105,7 +103,7 @@ class Inspection(msgspec.Struct, frozen=True):
 
 
 def inspect_snapshot(path: Path) -> tuple[SnapshotFile, Contents | None]:
-    """Read a snapshot file; its contents are None if it is damaged."""
+    """Return a snapshot file's metadata and contents. The contents are None if it is damaged."""
     disk = ReadOnlyDisk(path.parent)
     report, whole = _examined(disk, path.name)
     if whole is None:
@@ -120,7 +118,7 @@ def inspect_directory(path: Path) -> Inspection:
     snaps = [name for name in files if name.startswith("snap-") and name.endswith(".snap")]
     if not logs and not snaps:
         raise Invalid(
-            f"{path}: there is neither a log nor a snapshot in it: name the --data-dir of a node",
+            f"{path} contains neither a log nor a snapshot. Pass the --data-dir of a node.",
             field="data directory",
         )
     examined = [_examined(disk, name) for name in sorted(snaps, reverse=True)]
@@ -163,20 +161,20 @@ def inspect_directory(path: Path) -> Inspection:
 
 
 def is_alone(epoch: Epoch | None) -> bool:
-    """Whether the epoch has no other members: then everything in the node's log is committed."""
+    """Return True if the node has no peers, in which case its whole log is committed."""
     return epoch is None or len(epoch.members) == 1
 
 
 def ballot_text(ballot: Ballot) -> str:
-    """A ballot as epoch.round.node."""
+    """Format a ballot as ``epoch.round.node``."""
     return f"{ballot.epoch}.{ballot.round}.{ballot.node:x}"
 
 
 def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalog:
-    """The registry of a snapshot file, if there is one, and the entries up to ``upto``."""
+    """Build a catalog from an optional snapshot file and the log entries up to ``upto``."""
     unreadable = next((index for index in boot.faulty if index <= upto), None)
     if unreadable is not None:
-        raise CorruptData(f"entry {unreadable} cannot be read: the state after it is unknown")
+        raise CorruptData(f"Entry {unreadable} cannot be read, so the state after it is unknown.")
     catalog = load(chunks_of(disk, file)) if file else Catalog()
     for entry in boot.entries:
         if entry.index > upto:

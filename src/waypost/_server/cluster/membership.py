@@ -1,13 +1,12 @@
-"""The members of the cluster and their changes, as ``waypost cluster`` shows and requests them.
+"""Report and change the cluster's membership, as requested by ``waypost cluster``.
 
-The leader answers every question, and other nodes pass questions on to it.  A change ends the
-present epoch and starts the next one (``waypost._consensus.epochs.member``).  The answer comes once
-the new
-epoch works.
+The leader handles all requests, and other nodes forward requests to it. A change ends the current
+epoch and starts the next one (see ``waypost._consensus.epochs.member``). The response is sent once
+the new epoch is operational.
 
-A node that was started with ``--join``, or restarted with an empty disk, first catches up.  Then it
-asks to become a member until it is one.  It takes the place of a member with the
-same name if that one is no longer heard.
+A node that was started with ``--join`` or restarted with an empty disk first catches up, and then
+requests membership until it succeeds. It replaces a member with the same name if that member is
+unreachable.
 """
 
 import asyncio
@@ -32,28 +31,46 @@ from waypost.errors import Invalid, TimedOut, Unavailable, WaypostError, none_of
 log = logging.getLogger("waypost.cluster")
 
 CHANGE_S: Final = 10.0
+"""The timeout for committing a membership change. It allows for several elections on the way."""
 EPOCH_START_S: Final = 5.0
+"""How long to wait for a new epoch to elect a leader and replicate the earlier entries.
+
+A healthy cluster needs only a fraction of this.
+"""
 LEADERLESS_S: Final = 2.0
+"""How long a change waits for a leader or a reachable peer. It outlasts a normal election."""
 HAND_OVER_S: Final = 1.0
+"""The timeout for a leadership transfer. It is short because it delays a planned shutdown."""
 POLL_S: Final = 0.005
+"""How often the engine's status is polled during a change.
+
+Changes are rare, so fast polling is cheap.
+"""
 JOIN_AGAIN_S: Final = 0.5
+"""The interval between join requests, which keeps a joining node from flooding the leader."""
 AWAY_NS: Final = 2_000_000_000
-"""A node that was silent for longer counts as away."""
+"""A node counts as away after this long without contact. The value matches ``CUT_OFF_MS``."""
 CAUGHT_UP_NS: Final = 1_000_000_000
+"""The maximum lag at which a learner requests membership, so that its vote does not delay commits.
+"""
 SOLO_ENGINE: Final = "local"
 CLUSTER_ENGINE: Final = "raft"
 """The engine that replaces ``local`` when a second node joins."""
 ETCD: Final = "etcd"
 ENGINES: Final = ("local", "raft", "paxos", ETCD)
 KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
-"""The settings of an etcd that a change may contain; each node has its own credentials."""
+"""The etcd settings that a change may contain.
+
+Credentials are excluded because each node has its own.
+"""
 PREFLIGHT_S: Final = 12.0
+"""The timeout for a peer's etcd test, which must load gRPC, connect and send several requests."""
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 class Membership:
-    """The members of the cluster, as seen by one node."""
+    """Handles membership requests on one node."""
 
     def __init__(
         self,
@@ -72,14 +89,14 @@ class Membership:
         self._security = security
         self._clock = clock
         self.external_logs: EtcdLogs | None = None
-        """Tests whether this node can use an etcd."""
+        """The etcd integration, which is used here to test access before switching engines."""
         self._one_at_a_time = asyncio.Lock()
         calls.serve(PREFLIGHT, self._handle_preflight)
         calls.serve(CLUSTER, self._handle_cluster_request)
         calls.serve(JOIN, self._handle_join)
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
-        """Answer a question of one of this node's clients, or make the change that it asks for."""
+        """Handle a local client's membership request, forwarding it to the leader if necessary."""
         if request.operation != "status":
             await self._until(lambda: self._engine.member_status.leader != 0, LEADERLESS_S)
         leader = self._engine.member_status.leader
@@ -89,8 +106,8 @@ class Membership:
             return self.state()
         if leader == 0:
             raise Unavailable(
-                f"members: {self._me.name} knows of no leader: a majority of the "
-                "members must be up and reach each other"
+                f"Node {self._me.name} has no leader. Make sure that a majority of the members is "
+                "running and can reach each other."
             )
         within_s = CHANGE_S + EPOCH_START_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
@@ -99,12 +116,12 @@ class Membership:
     async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         request = wire.decode_cluster_request(body)
         if self._engine.member_status.leader != self._me.nid:
-            raise Unavailable("members: the leader has just changed: ask again")
+            raise Unavailable("The leader has just changed. Try again.")
         return wire.encode(await self._perform(request))
 
     async def _perform(self, request: ClusterRequest) -> ClusterState:
         if request.operation == "status":
-            return self.state()  # also while a change is under way
+            return self.state()  # Skip the lock, so that this also works during a change.
         async with self._one_at_a_time:
             match request.operation:
                 case "add":
@@ -135,7 +152,7 @@ class Membership:
         members = {each: peer for each, peer in epoch.members.items() if each != nid}
         if not members:
             raise Invalid(
-                f"members: {epoch.members[nid].name} is the only one: a cluster needs at least one",
+                f"Node {epoch.members[nid].name} is the only member and cannot be removed.",
                 field="name",
             )
         await self._change(epoch.engine, members)
@@ -160,7 +177,9 @@ class Membership:
         epoch = self._engine.member_status.epoch
         if epoch.engine == ETCD:
             raise Invalid(
-                "transfer: on an etcd nobody leads: stop any node as it is", field="operation"
+                "The etcd engine has no leader to transfer. You can stop any node without a "
+                "transfer.",
+                field="operation",
             )
         to = self._member(name) if name else 0
         if to == self._me.nid:
@@ -170,18 +189,19 @@ class Membership:
         is_over = is_there and await self.hand_over(to)
         if not is_over or (to and self._engine.member_status.leader != to):
             raise Unavailable(
-                f"transfer: {name or 'another member'} did not take over: see in `waypost cluster "
-                "status` that it is up and caught up, then ask again"
+                f"Leadership was not transferred to {name or 'another member'}. Check in 'waypost "
+                "cluster status' that it is up and has caught up, then try again."
             )
 
     async def _change(
         self, engine: str, members: dict[int, Peer], settings: dict[str, str] | None = None
     ) -> None:
-        """Start the next epoch, and wait until it works."""
+        """Start the next epoch and wait until it is operational."""
         status = self._engine.member_status
         if engine == SOLO_ENGINE and len(members) > 1:
             engine = CLUSTER_ENGINE
-        if self._me.nid in members:  # a node without peers had no address
+        # Refresh this node's entry, which has no address if it ran alone.
+        if self._me.nid in members:
             members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
         settings = dict(status.epoch.settings) if settings is None else settings
         if engine == ETCD:
@@ -194,20 +214,23 @@ class Membership:
                 await self._engine.change(engine, members, leads, settings)
         except TimeoutError:
             raise TimedOut(
-                f"members: the change was not decided within {CHANGE_S:g} s, and it may still be: "
-                "see 'waypost cluster status' before asking for it again"
+                f"The membership change was not committed within {CHANGE_S:g} s but may still be "
+                "applied. Check 'waypost cluster status' before retrying."
             ) from None
-        log.info("epoch %d: %s of %s", status.epoch.number + 1, engine, _names(members))
+        log.info(
+            "Starting epoch %d with engine %s and members %s.",
+            status.epoch.number + 1,
+            engine,
+            _names(members),
+        )
         await self._at_work(status.epoch.number + 1)
 
     async def _preflight(
         self, members: dict[int, Peer], settings: dict[str, str]
     ) -> dict[str, str]:
-        """Let every member try the etcd with its own credentials before the epoch is sealed."""
+        """Test etcd from each reachable member, and return the settings with etcd's cluster id."""
         if not settings.get("endpoints"):
-            raise Invalid(
-                "etcd: no endpoint: name the etcd with --etcd http://host:port", field="etcd"
-            )
+            raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
         body = msgspec.msgpack.encode(settings)
         others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
         responses = await asyncio.gather(
@@ -217,21 +240,23 @@ class Membership:
         ids = sorted({response.decode() for response in responses})
         if len(ids) > 1:
             raise Invalid(
-                f"etcd: the members reach {len(ids)} different etcd clusters, {', '.join(ids)}: "
-                "name endpoints that mean the same one everywhere",
+                f"The members reach {len(ids)} different etcd clusters ({', '.join(ids)}). Use "
+                "endpoints that refer to the same cluster on every node.",
                 field="etcd",
             )
         return {**settings, ETCD: ids[0]}
 
     async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        assert self.external_logs is not None, "a member has a disk, and may go to an etcd"
+        assert self.external_logs is not None, (
+            "external_logs must be set on a node with a data directory"
+        )
         return (await self.external_logs.preflight(_decode_settings(body))).encode()
 
     async def hand_over(self, to: int = 0) -> bool:
-        """Let another member lead; returns whether one does so soon."""
+        """Transfer leadership. Return False if this node leads and no member took over in time."""
         status = self._engine.member_status
         if status.epoch.engine == ETCD or status.leader != self._me.nid:
-            return True  # this node does not lead
+            return True  # This node is not the leader.
         others = {nid: peer for nid, peer in status.epoch.members.items() if nid != self._me.nid}
         if to == self._me.nid or not any(self._peers.is_up(nid) for nid in others):
             return False
@@ -243,7 +268,7 @@ class Membership:
         return await self._until(is_over, HAND_OVER_S)
 
     async def _at_work(self, number: int) -> None:
-        """Wait until the epoch has a leader, and a majority holds everything from before it."""
+        """Wait until an epoch has a leader and a majority has stored all earlier entries."""
 
         def is_at_work() -> bool:
             now = self._engine.member_status
@@ -251,9 +276,9 @@ class Membership:
 
         if not await self._until(is_at_work):
             raise Unavailable(
-                f"members: epoch {number} is decided, but does not work yet: a majority of "
-                f"{_names(self._engine.member_status.epoch.members)} must be up; see "
-                "'waypost cluster status'"
+                f"Epoch {number} is committed but not operational yet. A majority of "
+                f"{_names(self._engine.member_status.epoch.members)} must be running. Check "
+                "'waypost cluster status'."
             )
 
     async def _until(self, what: Callable[[], bool], within_s: float = EPOCH_START_S) -> bool:
@@ -267,7 +292,7 @@ class Membership:
     # Finding nodes
 
     def _best(self, members: dict[int, Peer]) -> int:
-        """The reachable member that holds most of the log."""
+        """Return the id of the reachable member with the most complete log."""
         matches = dict(self._engine.member_status.matches)
         return max(members, key=lambda nid: (self._peers.is_up(nid), matches.get(nid, -1), -nid))
 
@@ -277,7 +302,7 @@ class Membership:
             if peer.name == name:
                 return nid
         raise Invalid(
-            f"name: {name!r} is not a member: those are {_names(epoch.members)}", field="name"
+            f"Node {name!r} is not a member. The members are {_names(epoch.members)}.", field="name"
         )
 
     def _learner(self, name: str) -> PeerHello:
@@ -286,16 +311,16 @@ class Membership:
         found = [each for each in found if each.nid not in members]
         if not found:
             if any(peer.name == name for peer in members.values()):
-                raise Invalid(f"name: {name!r} is a member already", field="name")
+                raise Invalid(f"Node {name!r} is already a member.", field="name")
             raise Invalid(
-                f"name: no node {name!r} follows this cluster: start it with "
-                f"'waypost serve --name {name} --data-dir DIR --join {self._me.address}'",
+                f"No node named {name!r} is following this cluster. Start it with 'waypost serve "
+                f"--name {name} --data-dir DIR --join {self._me.address}'.",
                 field="name",
             )
         return found[0]
 
     def state(self) -> ClusterState:
-        """The members, as this node sees them."""
+        """Return the cluster's state as seen by this node."""
         status, me = self._engine.member_status, self._me
         epoch = status.epoch
         learners = {
@@ -349,7 +374,7 @@ class Membership:
     # Joining
 
     async def join(self) -> None:
-        """Ask to become a member until this node is one; ends at a refusal that is final."""
+        """Request membership until this node is a member or is permanently rejected."""
         complaint = ""
         while True:
             status = self._engine.member_status
@@ -360,21 +385,21 @@ class Membership:
                 try:
                     await self._calls.call(status.leader, JOIN, b"", CHANGE_S + EPOCH_START_S)
                 except Invalid as error:
-                    log.error("not a member: %s", error)
+                    log.error("This node cannot join the cluster: %s", error)
                     return
                 except WaypostError as error:
                     if str(error) != complaint:
                         complaint = str(error)
-                        log.warning("not a member yet: %s", error)
+                        log.warning("This node is not a member yet: %s", error)
             await asyncio.sleep(JOIN_AGAIN_S)
 
     async def _handle_join(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         status = self._engine.member_status
         if status.leader != self._me.nid:
-            raise Unavailable("members: the leader has just changed: ask again")
+            raise Unavailable("The leader has just changed. Try again.")
         hello = self._peers.hello_of(src)
         if hello is None or not hello.address:
-            raise Unavailable("members: the node that asks is not connected, or has no address")
+            raise Unavailable("The joining node is not connected or has no address.")
         async with self._one_at_a_time:
             members = self._engine.member_status.epoch.members
             if src in members:
@@ -383,12 +408,15 @@ class Membership:
             if not old:
                 await self._add(hello)
             elif self._is_away(old[0]):
-                log.info("%s returns with an empty disk: it takes its former place", hello.name)
+                log.info(
+                    "Node %s returned with an empty disk and is replacing its previous membership.",
+                    hello.name,
+                )
                 await self._replace(old[0], hello)
             else:
                 raise Unavailable(
-                    f"name: {hello.name!r} is a member that is running: choose another name, or "
-                    "stop that node first"
+                    f"A member named {hello.name!r} is already running. Choose another name, or "
+                    "stop that node first."
                 )
         return b""
 
@@ -397,7 +425,7 @@ class Membership:
 
 
 def _peer(hello: PeerHello) -> Peer:
-    """A node as an epoch has it."""
+    """Convert a peer's handshake into an epoch member entry."""
     return Peer(hello.name, hello.address, hello.key)
 
 

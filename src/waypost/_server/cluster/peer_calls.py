@@ -1,10 +1,10 @@
-"""Requests between nodes, each with one answer.
+"""Request-response calls between nodes.
 
-For example, a renewal goes to the node that owns the session, a change of members goes to the
-leader, and a drain waits for the watchers at every node.
+For example, a renewal is sent to the session's owner, a membership change is sent to the leader,
+and a drain waits for the watchers on every node.
 
-Invariants: every call is answered, either by the other node or with ``Unavailable`` if that node is
-lost or takes too long.  A node limits how many calls it answers at once.
+Invariants: Every call returns the peer's response, or raises ``Unavailable`` if the peer is lost or
+too slow. Each node limits the number of calls that it handles concurrently.
 """
 
 import asyncio
@@ -26,31 +26,36 @@ from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, Way
 log = logging.getLogger("waypost.cluster")
 
 RENEW: Final = "renew"
-"""Renew a session that the called node owns; the body is its id."""
+"""Renew a session that the called node owns. The body is the session id."""
 SEEN: Final = "seen"
-"""Wait until every watcher of a service at the called node has confirmed a revision."""
+"""Wait until every watcher of a service on the called node has confirmed a revision."""
 CLUSTER: Final = "cluster"
-"""A ``wire.ClusterRequest`` for the leader, from a client of the calling node."""
+"""Forward a client's ``wire.ClusterRequest`` to the leader."""
 PREFLIGHT: Final = "preflight"
-"""Test whether the called node can use an etcd; the body is the settings of an epoch."""
+"""Test whether the called node can use etcd. The body contains the epoch's settings."""
 JOIN: Final = "join"
 """Make the calling node a member (``waypost serve --join``)."""
 STAGE: Final = "stage a secret"
-"""Keep a secret that the cluster may decide on, or only tell whether the called node has it."""
+"""Store a proposed cluster secret, or only check whether the called node already has it."""
 UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
 
 RESPONSE_TIMEOUT_S: Final = 3.0
+"""The default timeout for a call. It is long enough for the peer to wait out an election."""
 SEND_ATTEMPTS: Final = 60
+"""The number of attempts to send a response, which gives one every 50 ms until the call times out.
+"""
 CALLS_MAX: Final = 1_024
+"""The maximum number of incoming calls in progress, which bounds the tasks that peers can create.
+"""
 
 Send = Callable[[int, int, bytes], bool]
 CallHandler = Callable[[int, bytes], Awaitable[bytes]]
-"""Answers a verb; gets the id of the calling node and the body."""
+"""A method handler, which receives the calling node's id and the request body."""
 
 
 class PeerCalls:
-    """The calls that one node makes and answers."""
+    """The outgoing and incoming peer calls of one node."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -60,7 +65,7 @@ class PeerCalls:
         self._last_request_id = 0
 
     def serve(self, method: str, handler: CallHandler) -> None:
-        """Answer this verb from now on."""
+        """Register the handler for a method."""
         self._handlers[method] = handler
 
     async def call(
@@ -72,20 +77,20 @@ class PeerCalls:
         self._waiting[request_id] = (nid, future)
         try:
             if not self._send(nid, CALL, peer_frames.encode(PeerCall(request_id, method, body))):
-                raise Unavailable(f"node {nid:08x} is out of reach: ask again in a moment")
+                raise Unavailable(f"Node {nid:08x} is unreachable. Try again in a moment.")
             async with asyncio.timeout(within_s):
                 return await future
         except TimeoutError:
-            raise Unavailable(f"node {nid:08x} did not answer within {within_s:g} s") from None
+            raise Unavailable(f"Node {nid:08x} did not respond within {within_s:g} s.") from None
         finally:
             del self._waiting[request_id]
 
     def send_oneway(self, nid: int, method: str, body: bytes) -> None:
-        """Call a verb, and do not wait for what comes of it."""
+        """Call a method without waiting for the response."""
         self._send(nid, CALL, peer_frames.encode(PeerCall(0, method, body)))
 
     def take(self, src: int, kind: int, body: bytes) -> None:
-        """Handle a frame with a call or an answer."""
+        """Handle an incoming call, response or error frame."""
         if kind == CALL:
             self._begin(src, peer_frames.decode_call(body))
         elif kind == CALL_RESPONSE:
@@ -102,10 +107,12 @@ class PeerCalls:
             self._resolve(src, fault.request_id, b"", error)
 
     def lost(self, nid: int) -> None:
-        """Fail the calls to a node that was lost."""
+        """Fail all pending calls to a node that has disconnected."""
         for called, future in self._waiting.values():
             if called == nid and not future.done():
-                future.set_exception(Unavailable(f"node {nid:08x} was lost before it answered"))
+                future.set_exception(
+                    Unavailable(f"Node {nid:08x} disconnected before it responded.")
+                )
 
     def close(self) -> None:
         for task in self._tasks:
@@ -122,7 +129,9 @@ class PeerCalls:
 
     def _begin(self, src: int, call: PeerCall) -> None:
         if len(self._tasks) >= CALLS_MAX:
-            overloaded = Overloaded(f"{CALLS_MAX} calls are open at this node")
+            overloaded = Overloaded(
+                f"This node is already handling {CALLS_MAX} peer calls. Try again in a moment."
+            )
             self._send(src, CALL_FAULT, _fault(call.request_id, overloaded))
             return
         task = asyncio.get_running_loop().create_task(self._respond(src, call))
@@ -133,14 +142,16 @@ class PeerCalls:
         handler = self._handlers.get(call.method)
         try:
             if handler is None:
-                raise Unavailable(f"this node does not know how to {call.method}: upgrade it")
+                raise Unavailable(
+                    f"This node does not support the peer call {call.method!r}. Upgrade it."
+                )
             body = await handler(src, call.body)
         except WaypostError as error:
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, error))
-        except Exception:  # the caller waits for an answer
-            log.exception("the call %r of node %08x failed unexpectedly", call.method, src)
+        except Exception:  # The calling node must get a response even after an unexpected error.
+            log.exception("The call %r from node %08x failed unexpectedly.", call.method, src)
             mistake = Unavailable(
-                f"{call.method} failed at the node that was asked, whose log says why"
+                f"The peer call {call.method!r} failed on the remote node. Check that node's log."
             )
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, mistake))
         else:
@@ -148,7 +159,7 @@ class PeerCalls:
             await self._send_response(src, CALL_RESPONSE, peer_frames.encode(response))
 
     async def _send_response(self, src: int, kind: int, body: bytes) -> None:
-        """Send an answer; a node that has just connected may first have to be dialled back."""
+        """Send a response, retrying while the outgoing connection to a new peer is established."""
         for _ in range(SEND_ATTEMPTS):
             if self._send(src, kind, body):
                 return

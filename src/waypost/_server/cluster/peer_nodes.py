@@ -1,4 +1,4 @@
-"""Connects a node with its peers, and passes each of their frames to the part that handles it."""
+"""Connect a node to its peers and dispatch each incoming frame to its handler."""
 
 import asyncio
 import logging
@@ -49,7 +49,7 @@ _decode_counts = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
 
 class Cluster:
-    """The other nodes of the cluster, as one node knows them."""
+    """One node's connections to the rest of its cluster."""
 
     def __init__(
         self,
@@ -89,11 +89,11 @@ class Cluster:
         engine.attach(self)
 
     def join(self) -> None:
-        """Ask to become a member once this node has caught up."""
+        """Start a task that requests membership once this node has caught up."""
         self._tasks.append(asyncio.create_task(self.membership.join()))
 
     async def close(self) -> None:
-        """Close every connection to other nodes."""
+        """Stop the background tasks and close all peer connections."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -103,18 +103,18 @@ class Cluster:
         await self.peers.close()
 
     async def hand_over(self) -> None:
-        """If this node leads, let another one lead."""
+        """Transfer leadership to another node if this node is the leader."""
         await self.membership.hand_over()
 
     async def call_owner(self, name: str, session: str) -> None:
-        """Renew a session at the node that owns it."""
+        """Renew a session on the node that owns it."""
         await self.call(name, RENEW, session.encode())
 
     async def call(self, name: str, method: str, body: bytes) -> bytes:
-        """Call a verb of another node, by its name."""
+        """Call a method on the named node and return the response body."""
         nids = [hello.nid for hello in self.peers.present if hello.name == name]
         if not nids:
-            raise Unavailable(f"{name} is not connected: ask again in a moment")
+            raise Unavailable(f"Node {name} is not connected. Try again in a moment.")
         return await self.calls.call(nids[0], method, body)
 
     async def _renewed(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
@@ -122,14 +122,14 @@ class Cluster:
         await node.freshness.require_majority()
         held = node.owned(body.decode())
         if held is None:
-            raise UnknownSession("session: this node does not own it: attach it again")
+            raise UnknownSession("This node does not own the session. Attach the session again.")
         node.sessions.renewed(held, node.clock())
         return b""
 
     async def all_seen(self, service: str, revision: int, deadline_ms: int) -> tuple[int, int]:
-        """Wait until every watcher of a service at the connected nodes has applied ``revision``.
+        """Wait until all watchers of a service on the connected nodes have applied ``revision``.
 
-        A node that does not answer counts as one watcher that has not confirmed.
+        A node that does not respond counts as one unconfirmed watcher.
         """
         body = peer_frames.encode((service, revision, deadline_ms))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
@@ -138,7 +138,7 @@ class Cluster:
             try:
                 return _decode_counts(await self.calls.call(nid, SEEN, body, within_s))
             except WaypostError as error:
-                log.info("a drain of %s: %s", service, error)
+                log.info("A peer did not confirm the drain of %s: %s", service, error)
                 return 1, 1
 
         counts = await asyncio.gather(*(at(hello.nid) for hello in self.peers.present))
@@ -146,7 +146,7 @@ class Cluster:
 
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         service, revision, deadline_ms = _decode_drain(body)
-        await self._node.barrier()  # watchers here are told of a revision once it is applied
+        await self._node.barrier()  # Watchers only receive a revision after it is applied here.
         seen = await self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000)
         return peer_frames.encode(seen)
 
@@ -164,37 +164,37 @@ class Cluster:
         return b""
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
-        """Answer a client's question about the members, or make the change that it asks for."""
+        """Perform a client's membership request and return the cluster's state."""
         state = await self.membership.handle(request)
         return msgspec.structs.replace(state, unready_reason=self._node.unready_reason)
 
-    # For the engine
+    # Called by the engine
 
     def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
-        """Send messages of this member to others; those that cannot be sent now are dropped."""
+        """Send consensus messages to peers. Messages that cannot be sent now are dropped."""
         send = self.peers.send
         for nid, message in messages:
             send(nid, MEMBER, encode_message(message))
         self.peers.flush()
 
     def want(self, addresses: dict[int, str]) -> None:
-        """Stay connected to these nodes."""
+        """Maintain connections to the given nodes."""
         known = self._addresses
         self.peers.want({nid: address or known.get(nid, "") for nid, address in addresses.items()})
 
     def send_snapshot(self, nid: int, index: int) -> None:
-        """Send another node the newest snapshot."""
+        """Send the newest snapshot to a peer."""
         self._snapshot_sender.begin(nid, index)
 
     @property
     def is_taking(self) -> bool:
-        """Whether another node is sending a snapshot to this one."""
+        """Whether this node is receiving a snapshot from a peer."""
         return self._snapshot_receiver.is_busy
 
-    # For the node
+    # Called by the node
 
     def last_contact_ns(self, name: str) -> int:
-        """When the node of this name was last heard; 0 if it never was."""
+        """Return the time of the last message from the named node, or 0 if there was none."""
         peers = self.peers
         epoch = self._engine.member_status.epoch
         nids = [nid for nid, peer in epoch.members.items() if peer.name == name]
@@ -203,11 +203,11 @@ class Cluster:
 
     @property
     def are_reachable(self) -> bool:
-        """Whether clients of this node could go to another one."""
+        """Whether another node is available for this node's clients."""
         return any(self.peers.present) and not self._node.is_cut_off
 
     def share_clients(self, own: int) -> list[str]:
-        """Tell the peers how many clients this node has; returns where some of them should go."""
+        """Send the client count to the peers, and return the addresses to move clients to."""
         count = peer_frames.encode(own)
         for hello in self.peers.present:
             self.peers.send(hello.nid, CLIENTS, count)
@@ -220,22 +220,22 @@ class Cluster:
         self.peers.accept(transport, body)
 
     def validate_peer(self, nid: int, key: bytes) -> None:
-        """Raise ``Invalid`` unless the owner of a key may speak as this node."""
+        """Raise ``Invalid`` unless ``key`` is authorized for the node id ``nid``."""
         self._node.catalog.trust.validate_peer(nid, key, self._engine.member_status.epoch.members)
 
     @property
     def removal(self) -> str:
-        """Why the others refuse this node for good; empty if they do not."""
+        """The reason why the peers permanently reject this node, or empty if they accept it."""
         return self.peers.removal
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
-        """Answer a node that is looking for its cluster; raises ``Invalid`` for a stranger."""
+        """Respond to a bootstrap request, or raise ``Invalid`` if the sender is not trusted."""
         credentials = peer_credentials(transport)
         self.peers.require_secret(credentials)
         request = peer_frames.decode_bootstrap_request(body)
         self.validate_peer(request.nid, credentials.key)
         status = self._engine.member_status
-        log.info("%s (%08x) at %s asks for its cluster", request.name, request.nid, request.address)
+        log.info("Node %s (%08x) at %s is joining.", request.name, request.nid, request.address)
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""
         cluster = self._me.cluster if epoch else ""
         addresses = dict(self._addresses)
@@ -252,10 +252,10 @@ class Cluster:
         )
         return peer_frames.encode(response)
 
-    # For the connections
+    # Called by the peer transport
 
     def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
-        """Handle frames that came together; the log gets all of its messages at once."""
+        """Dispatch a batch of frames, passing all consensus messages to the engine in one call."""
         engine = self._engine
         messages: list[PeerMessage] = []
         try:
@@ -285,23 +285,28 @@ class Cluster:
                 clients = peer_frames.decode_clients(body)
                 self._rebalance.reported(hello.address, clients, self._clock())
         elif kind != PEER_PING:
-            log.debug("a frame of kind %d from %08x: of a newer version?", kind, src)
+            log.debug(
+                "Ignoring a frame of unknown kind %d from node %08x, which may run a newer "
+                "version.",
+                kind,
+                src,
+            )
 
     def peer_came(self, src: int) -> None:
-        """Messages can now be sent to this node."""
+        """Notify the engine that messages can now be sent to a peer."""
         self._engine.peer_connected(src)
 
     def peer_left(self, src: int) -> None:
-        """The connection that this node opened has ended."""
+        """Fail the calls and the snapshot transfer to a peer after its connection has closed."""
         self.calls.lost(src)
         self._snapshot_sender.lost(src)
 
     def peer_gone(self, src: int) -> None:
-        """The process of this node seems to have ended."""
+        """Notify the engine that a peer's process appears to have exited."""
         self._engine.peer_ended(src)
 
     def peer_out_of_reach(self, src: int) -> None:
-        """The last messages to this node may be lost."""
+        """Fail or retry the requests to a peer that may have missed the latest messages."""
         self.calls.lost(src)
         if src == self._engine.leader_nid:
             self._node.writes.forwarding.leader_lost()

@@ -1,8 +1,8 @@
-"""Makes a new data directory from a snapshot file.
+"""Create a new data directory from a snapshot file.
 
-The result is a cluster of one node, with an id, a node id and a lineage of its own.  It continues
-from the revision of the backup, and is never mistaken for the old cluster by a node, by the cache
-of a client or by a log.  The directory has a temporary name until everything in it is durable.
+The result is a single-node cluster with a new cluster id, node id and lineage. It continues from
+the backup's revision, but nodes, client caches and logs never mistake it for the old cluster. The
+directory has a temporary name until all of its contents are durable.
 """
 
 import os
@@ -35,7 +35,7 @@ from waypost.errors import Invalid
 
 
 class Restored(msgspec.Struct, frozen=True, kw_only=True):
-    """What a restore has made."""
+    """A summary of a restored data directory."""
 
     data_dir: str
     name: str
@@ -43,37 +43,52 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     from_cluster: str
     contents: Contents
     identities: list[str] = []
-    """Those whose tokens work again, even if they were revoked after the backup."""
+    """The identities whose tokens are valid again, even if they were revoked after the backup."""
 
 
 def restore(
     source: Path, data_dir: Path, *, name: str, secret: str = "", revoke_all: bool = False
 ) -> Restored:
-    """Make a data directory from a snapshot file; raises ``Invalid`` if it is not empty.
+    """Create a data directory from a snapshot file.
 
-    ``secret`` is the cluster's.  A secured registry gets a new one without it.  With
-    ``revoke_all`` no token works any more; the identities keep their grants and their instances.
+    Args:
+        source: The snapshot file.
+        data_dir: The directory to create. It must be empty if it exists.
+        name: The name of the new node.
+        secret: The cluster secret. If it is empty, a secured registry gets a new secret.
+        revoke_all: Whether to revoke all tokens. Identities keep their grants and instances.
+
+    Returns:
+        A summary of the new directory.
+
+    Raises:
+        Invalid: The name is malformed, the directory is not empty, or the file does not exist.
+        CorruptData: The snapshot file is damaged.
     """
     validate_member_name(name)
     if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
         raise Invalid(
-            f"data directory: {data_dir} is not empty: name a new one, so that nothing is lost",
+            f"The data directory {data_dir} is not empty. Choose a new directory so that no data "
+            "is overwritten.",
             field="data directory",
         )
     if not source.is_file():
-        raise Invalid(f"{source}: no such file: name one that 'snapshot save' made", field="file")
+        raise Invalid(
+            f"The file {source} does not exist. Pass a file created by 'waypost snapshot save'.",
+            field="file",
+        )
     disk = ReadOnlyDisk(source.parent)
     source_info = read_snapshot_info(disk, source.name)
     catalog = load(chunks_of(disk, source.name))
     _adopt_sessions(catalog, name)
-    catalog.trust = Trust(is_secured=catalog.trust.is_secured)  # without old nodes and invites
+    catalog.trust = Trust(is_secured=catalog.trust.is_secured)  # Drop old nodes and invites.
     identities = catalog.identities
     if revoke_all:
         for identity in list(identities.by_name.values()):
             identities.put(msgspec.structs.replace(identity, credentials=()))
     making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
     if making.exists():
-        shutil.rmtree(making)  # from a restore that was interrupted
+        shutil.rmtree(making)  # An interrupted restore left this directory behind.
     making.parent.mkdir(parents=True, exist_ok=True)
     cluster = secrets.token_hex(8)
     _fill(
@@ -100,7 +115,7 @@ def restore(
 
 
 def _adopt_sessions(catalog: Catalog, name: str) -> None:
-    """Assign every session to the new node, where each has a full lease to return."""
+    """Assign all sessions to the new node, which gives their clients a full lease to reconnect."""
     for session in list(catalog.sessions):
         catalog.sessions.put(msgspec.structs.replace(session, node=name))
 
@@ -114,7 +129,7 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
         for chunk in dump(catalog):
             writer.add(chunk)
         writer.finish()
-        # There is no log yet; at any other start this would be a loss of data.
+        # The log does not exist yet, which a normal start would report as data loss.
         wal, _ = Wal.open(disk, cluster=number, node=nid, snap=snap, accept_data_loss=True)
         wal.write(
             [Write(1, snap=snap, epoch=epoch, hard=HardState(Ballot(1, 0, 0), commit=snap.index))]

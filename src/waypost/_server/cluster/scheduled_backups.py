@@ -1,6 +1,7 @@
-"""Saves a backup at intervals, reads it back, and thins out the older ones.
+"""Save and verify backups periodically, and prune the older ones.
 
-Nothing is deleted before a new backup has been verified, and never one of another cluster or node.
+Old backups are deleted only after a new one has been verified. Backups of other clusters or nodes
+are never deleted.
 """
 
 import asyncio
@@ -21,9 +22,14 @@ from waypost.errors import CorruptData, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 60.0
+"""The delay after a failed backup. A minute recovers quickly without flooding the log with errors.
+"""
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 RETENTION: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
-"""The last twelve, and the newest of each of seven days and of eight weeks."""
+"""The number of backups to retain per period: the last 12, plus 7 daily and 8 weekly backups.
+
+Older backups are sparser, so about two months of history need at most 27 files.
+"""
 
 
 def worth_keeping(times: list[datetime]) -> set[datetime]:
@@ -54,7 +60,7 @@ class ScheduledBackups:
                 await self._save()
                 self._last_error = ""
             except (OSError, WaypostError) as error:
-                self._last_error = f"no backup could be saved in {self._folder}: {error}"
+                self._last_error = f"Could not save a backup in {self._folder}: {error}"
                 log.error("%s", self._last_error)
                 await asyncio.sleep(min(RETRY_S, self._every_s))
 
@@ -83,12 +89,12 @@ class ScheduledBackups:
         _sync(part)
         found, contents = inspect_snapshot(part)
         if found.damage or contents is None:
-            raise CorruptData(f"it cannot be read back ({found.damage}): check that disk")
+            raise CorruptData(f"The backup cannot be read back ({found.damage}). Check the disk.")
         newest = part.rename(self._folder / f"{self._prefix}{datetime.now(UTC):{_STAMP}}.snap")
         _sync(self._folder)
         known = self._known()
         for each in known.keys() - worth_keeping(list(known)):
-            if known[each] != newest:  # the clock may have gone back
+            if known[each] != newest:  # Keep the new backup even if the clock went backward.
                 known[each].unlink()
 
     def _metrics(self) -> list[Metric]:
@@ -96,13 +102,13 @@ class ScheduledBackups:
             Metric(
                 "waypost_backup_age_seconds",
                 "gauge",
-                "Since the last verified backup.",
+                "Seconds since the last verified backup.",
                 [({}, time.time() - self._saved_s)],
             ),
             Metric(
                 "waypost_backup_interval_seconds",
                 "gauge",
-                "What --backup-every says.",
+                "Backup interval in seconds, as set by --backup-every.",
                 [({}, self._every_s)],
             ),
         ]

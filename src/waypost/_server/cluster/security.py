@@ -1,8 +1,8 @@
-"""Gives the nodes of a cluster their secret, changes it, and records whose keys are trusted.
+"""Distribute and rotate the cluster secret, and record which node keys are trusted.
 
-A secret is changed in two steps, so that no node is left behind: every node stages it, and then one
-entry of the log makes it the present one.  An open cluster gets its first secret in the same way.
-The secret itself never enters the log.
+A secret changes in two steps so that no node is locked out. First every node stages the new secret,
+and then one log entry activates it. An open cluster gets its first secret in the same way. The
+secret itself is never written to the log.
 """
 
 import asyncio
@@ -27,11 +27,15 @@ from waypost._server.transport.peers import Peers
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
 
 RECORD_EVERY_S: Final = 0.25
+"""How often the leader checks for node keys to record.
+
+It is short so that a removed node loses access quickly.
+"""
 _decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
 
 class ClusterSecurity:
-    """One node's part in all of that."""
+    """Manages the cluster secret and the trusted node keys on one node."""
 
     def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
         self._node = node
@@ -44,7 +48,7 @@ class ClusterSecurity:
         calls.serve(UNSECURED, self._handle_unsecured)
         node.on_new_access.insert(
             0, self._apply_security_state
-        )  # before the doors, which look at the keys
+        )  # Run before the APIs' callbacks, which read the keys.
         self._keys.on_change.append(peers.reconsider)
         self._apply_security_state()
 
@@ -57,7 +61,11 @@ class ClusterSecurity:
         self._peers.reconsider()
 
     async def _confirm_reopening(self) -> None:
-        """The log alone is not believed: a node that catches up may pass an old reopening."""
+        """Confirm with a quorum before changing whether peers need the secret.
+
+        The local log is not sufficient, because a node that is catching up may replay an old
+        ``Reopen``.
+        """
         if self._node.catalog.trust.is_reopened != self._keys.is_optional:
             await self._node.barrier()
             self._keys.set_optional(self._node.catalog.trust.is_reopened)
@@ -66,7 +74,7 @@ class ClusterSecurity:
     # The secret
 
     async def secure(self, *, may_send: bool) -> list[str]:
-        """Let all nodes prove who they are; returns those that got the secret in clear."""
+        """Require all nodes to authenticate. Return the nodes that got the secret in plaintext."""
         known = self._keys.present or self._keys.given
         secret = known or ClusterSecret(generate_cluster_secret())
         lacking = {
@@ -76,8 +84,8 @@ class ClusterSecurity:
         }
         if lacking and (known or not may_send):
             raise Rejected(
-                f"secret: {', '.join(lacking.values())} lack it: restart each node with "
-                "--secret-file, one after the other, and ask again"
+                f"The cluster secret is missing on {', '.join(lacking.values())}. Restart the "
+                "nodes one at a time with --secret-file, then try again."
             )
         await self._stage(secret, lacking)
         await self._commit_secret(Secure(secret.fingerprint))
@@ -86,19 +94,27 @@ class ClusterSecurity:
     async def rotate(
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
     ) -> list[str]:
-        """Replace the secret; returns the other nodes that got the new one."""
+        """Replace the cluster secret. Return the names of the peers that received the new one."""
         secret, previous = ClusterSecret(text or generate_cluster_secret()), self._keys.fingerprint
         if secret.fingerprint == previous:
             return []
         if self._keys.was_used(secret.fingerprint):
-            raise Invalid("secret: the cluster has had it before: make a new one", field="secret")
+            raise Invalid(
+                "The cluster has used this secret before. Generate a new secret.", field="secret"
+            )
         if self._node.catalog.trust.previous:
-            raise Rejected("secret: the last rotation is not finished: run it with --finish first")
+            raise Rejected(
+                "The previous rotation is not finished. Run 'waypost cluster rotate "
+                "--finish' first."
+            )
         epoch, others = self._engine.member_status.epoch, self._recipients(without, learners)
         await self.record_nodes()
         await self._stage(secret, others)
         if self._engine.member_status.epoch.number != epoch.number:
-            raise Rejected("members: they have changed meanwhile: look at them, and ask again")
+            raise Rejected(
+                "Cluster membership changed during the rotation. Check 'waypost cluster "
+                "status' and try again."
+            )
         trust = self._node.catalog.trust
         keys = (self._keys.key_hash, *(trust.key_of(nid, epoch.members) for nid in others))
         await self._commit_secret(RotateSecret(secret.fingerprint, previous, keys, epoch.number))
@@ -110,10 +126,16 @@ class ClusterSecurity:
             raise Invalid(f"without: {none_of(name, members.values())}", field="without")
         staying = {nid: name for nid, name in members.items() if name not in without}
         if 2 * (len(staying) + 1) <= len(members) + 1:
-            raise Invalid("without: no majority would be left: remove them first", field="without")
+            raise Invalid(
+                "Excluding these members would leave no majority. Remove them from the "
+                "cluster first.",
+                field="without",
+            )
         named = {nid: name for nid, name in self._learners().items() if name in learners}
         if sorted(named.values()) != sorted(set(learners)):
-            raise Invalid("with: each name must be that of one connected learner", field="with")
+            raise Invalid(
+                "Each name passed to --with must match exactly one connected learner.", field="with"
+            )
         return staying | named
 
     async def _commit_secret(self, command: Secure | RotateSecret) -> None:
@@ -128,7 +150,10 @@ class ClusterSecurity:
     def _other_members(self) -> dict[int, str]:
         members, me = self._engine.member_status.epoch.members, self._peers.me
         if me.nid not in members:
-            raise Rejected(f"secret: {me.name} is a learner: ask a member to change it")
+            raise Rejected(
+                f"Node {me.name} is a learner and cannot change the secret. Send the request "
+                "to a member."
+            )
         return {nid: peer.name for nid, peer in members.items() if nid != me.nid}
 
     def _learners(self) -> dict[int, str]:
@@ -141,31 +166,32 @@ class ClusterSecurity:
             await self._stage_at(nid, name, secret.fingerprint, secret.text)
 
     async def _stage_at(self, nid: int, name: str, fingerprint: str, text: str = "") -> bool:
-        """Tell whether a node has a secret, after sending it if there is a ``text``."""
+        """Send a node the secret ``text``, if given, and return whether it has the secret."""
         try:
             return bool(await self._calls.call(nid, STAGE, encode([fingerprint, text])))
         except Unavailable as error:
             raise Rejected(
-                f"secret: {name} cannot take it ({error.message}): every member must be up and run "
-                "this version; remove one that is lost, or leave it out of a rotation by --without"
+                f"Node {name} cannot receive the secret. {error.message} Every member must be up "
+                "and run this version. Remove a lost member, or exclude it from the rotation "
+                "with --without."
             ) from None
 
     async def _handle_stage(self, src: int, body: bytes) -> bytes:
         fingerprint, text = _decode_texts(body)
-        await self._node.barrier()  # applying an earlier change would drop what is staged now
+        await self._node.barrier()  # Catch up first, or an earlier change could drop this secret.
         if text:
-            # Whoever can stage a secret here can make this node use it (``Peers.accept``).
+            # A peer that can stage a secret can also make this node use it (see ``Peers.accept``).
             if src not in self._engine.member_status.epoch.members or not self._peers.is_verified(
                 src
             ):
-                raise Rejected("secret: only a member that has the present one may offer another")
+                raise Rejected("Only a member that has the current secret may propose a new one.")
             self._keys.stage(ClusterSecret(text))
         return b"yes" * any(each.fingerprint == fingerprint for each in self._keys.trusted)
 
     # Clients
 
     async def unsecured_clients(self, insecure_reason: str) -> list[str]:
-        """Who comes without a token or without TLS, at any node that is connected."""
+        """Describe the clients that lack a token or TLS, on this node and all connected peers."""
         found = self._node.connection_tracker.unsecured(insecure_reason)
         for hello in self._peers.present:
             found += _decode_texts(
@@ -176,31 +202,34 @@ class ClusterSecurity:
     async def _handle_unsecured(self, _: int, body: bytes) -> bytes:
         return encode(self._node.connection_tracker.unsecured(body.decode()))
 
-    # The keys of nodes
+    # Node keys
 
     async def admit(self, invited: Invited, address: str) -> Admitted:
-        """Spend an invite, and hand out the secret; raises ``Rejected``."""
+        """Redeem an invite and return the cluster secret, or raise ``Rejected``."""
         validate_member_name(invited.name)
         node, invite = self._node, sha256_of(invited.invite)
         await node.barrier()
         key = key_hash(requested_key(invited.request, invite))
         command = AdmitNode(key, invited.name, invite=invite)
-        # The log decides, but a stranger with a made-up invite must not write to it.
+        # Check locally first, so that a forged invite cannot cause a log write.
         unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
         principal = OperatorPrincipal(node, protocol="invite")
         principal.address = address
         await self._commit(principal, [command])
         present, previous = self._keys.present, self._keys.previous
         if present is None or key not in node.catalog.trust.admitted:
-            raise Rejected("invite: the secret has changed meanwhile: ask for a new one")
+            raise Rejected(
+                "The cluster secret changed while the invite was being redeemed. Request a "
+                "new invite."
+            )
         return Admitted(present.text, "" if previous is None else previous.text)
 
     async def keep_recording(self) -> None:
-        """As the leader, record the keys of nodes that have come or were removed."""
+        """Periodically record the keys of new and removed nodes while this node is the leader."""
         was_due = False
         while True:
             await asyncio.sleep(RECORD_EVERY_S)
-            # One round later, so that a removed node can still answer the operator who removed it.
+            # Wait one extra round, so that a removed node can still respond to the removal request.
             is_due = self._engine.can_append and bool(self._unrecorded())
             with contextlib.suppress(WaypostError):
                 await self._confirm_reopening()
@@ -209,12 +238,16 @@ class ClusterSecurity:
             was_due = is_due
 
     async def record_nodes(self) -> None:
-        """Do so now.  It must precede each epoch, which forgets whom the last one removed."""
+        """Commit the keys of new and removed nodes now.
+
+        This must run before each new epoch, which no longer lists the nodes that the last one
+        removed.
+        """
         if commands := self._unrecorded():
             await self._commit(self._itself, commands)
 
     async def dismiss_learner(self, name: str) -> bool:
-        """Refuse the keys of the nodes of this name that have no vote; False if there is none."""
+        """Revoke the keys of the learners with this name. Return False if there are none."""
         await self.record_nodes()
         epoch = self._engine.member_status.epoch
         commands: list[Command] = [
@@ -236,7 +269,7 @@ class ClusterSecurity:
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
         ]
-        if status.released:  # until then, new members may need the log of removed ones
+        if status.released:  # Until then, new members may need the logs of removed members.
             for nid in epoch.sources.keys() - epoch.members.keys():
                 key = trust.key_of(nid, epoch.sources)
                 if key and key not in trust.dismissed:
@@ -244,7 +277,7 @@ class ClusterSecurity:
         return commands
 
     def admitted_by(self, nid: int) -> str:
-        """How a node has come into the cluster, for people."""
+        """Return how a node was admitted: "invite", "secret", or "" if unknown."""
         found = [each for each in self._node.catalog.trust.admitted.values() if each.nid == nid]
         return "" if not found else "invite" if found[0].is_invited else "secret"
 

@@ -1,13 +1,13 @@
-"""Keeps the copy of another site current, as an ordinary client of that site that only reads.
+"""Keep the copy of another site up to date by connecting to it as a read-only client.
 
-Every node has its own links, so they need no leader.  Each connection begins with a snapshot,
-because the grants of its token may have changed.  The other node is asked for its status a few
-times a second: the answer follows all changes that it has sent, and so tells how old the copy is.
+Every node has its own links, so no leader is required. Each connection starts with a snapshot,
+because the token's grants may have changed. The link polls the remote node's status several times
+per second. A status response arrives after all earlier changes, so it bounds the age of the copy.
 
-Events wait in a queue and are applied in pieces.  All nodes of a site get a snapshot at once when
-a link returns, and if that stalled them, they would lose their leader.
+Events are queued and applied in chunks. When a link recovers, all local nodes receive a snapshot
+simultaneously, and stalling on it would cause a leader election.
 
-Invariant: a service changes by whole revisions, and is never emptied because a link is down.
+Invariant: A service changes only by complete revisions and is never emptied because a link is down.
 """
 
 import asyncio
@@ -39,30 +39,41 @@ from waypost.model import Query, Record, Revision, validate_instance
 log = logging.getLogger("waypost.cluster.sites")
 
 POLL_INTERVAL_S: Final = 0.25
+"""How often the remote status is polled. The reported age of a healthy copy is about this long."""
 SILENT_TICKS: Final = 6
-"""A link is down when nothing was heard for so many times ``POLL_INTERVAL_S``.  Counting them leaves
-out the time in which this node itself stood still."""
+"""The number of poll intervals without data after which a link is considered down.
+
+Six tolerate a brief network hiccup. Counting intervals instead of seconds excludes local stalls.
+"""
 CONFIRM_AFTER_S: Final = 0.1
-"""A drain there waits for the confirmation.  This lets the change reach consumers here first."""
+"""The delay before confirming a change.
+
+A drain at the remote site waits for the confirmation, so the delay lets the change reach local
+consumers first.
+"""
 CATCH_UP_S: Final = 3.0
+"""The timeout for a linearizable read at the remote site. It allows for several WAN round trips."""
 START_S: Final = 10.0
+"""How long startup waits for the first copy of each site, so that a slow site cannot block it."""
 QUEUED_MAX: Final = 20_000
+"""The maximum number of queued events. Beyond it, the link reconnects to bound its memory use."""
 _ROWS_AT_ONCE: Final = 5_000
+"""The number of instances to apply before yielding, so that a snapshot does not stall the node."""
 _REFUSED: Final = -1
-"""Stands for the id of the watch on a connection that must not have one."""
+"""The placeholder watch id for a connection on which no watch may be started."""
 
 
 class SiteLinks:
-    """The links of one node."""
+    """The links from one node to all other sites."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
-        """``addresses`` has a connection string for each site."""
+        """Create the links from a mapping of site names to connection strings."""
         self._own_cluster = ""
         self._links = [SiteLink(*each, self._why_duplicate) for each in addresses.items()]
         self.sites = [link.site for link in self._links]
 
     async def open(self) -> None:
-        """Return once each site was copied or does not answer, so that a restart shows no gap."""
+        """Open the links, and wait until each site has been copied or found unreachable."""
         for link in self._links:
             link.open()
         with contextlib.suppress(TimeoutError):
@@ -75,9 +86,7 @@ class SiteLinks:
         self._own_cluster = node.cluster
         for site in self.sites:
             if site.cluster == node.cluster:
-                raise Invalid(
-                    f"site {site.name}: {self._why_duplicate(site, site.cluster)}", field="site"
-                )
+                raise Invalid(self._why_duplicate(site, site.cluster), field="site")
         return Sites(node, own_name, self.sites)
 
     async def close(self) -> None:
@@ -88,30 +97,37 @@ class SiteLinks:
             link.cluster: f"site {link.site.name}" for link in self._links if link.site is not site
         }
         owner = "this site" if cluster == self._own_cluster else taken.get(cluster)
-        return f"its address leads to {owner}: correct --site" if owner else ""
+        return (
+            f"The address of site {site.name} points to {owner}. Correct the --site option."
+            if owner
+            else ""
+        )
 
 
 class SiteLink:
-    """The connection to one site, over whichever of its nodes answers."""
+    """The link to one site, which uses any of the site's reachable nodes."""
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
         self.cluster = ""
-        """The id of the registry that it copies, from the moment that this begins."""
+        """The remote cluster id. It is set as soon as the first snapshot starts to be applied."""
         self.was_attempted = asyncio.Event()
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._watching: Connection | None = None
-        """The connection whose snapshot the copy rests on."""
+        """The connection that delivered the snapshot on which the copy is based."""
         self._watch_id = 0
         self._watched_at_s = 0.0
-        """The snapshot is at least as recent as this."""
+        """A lower bound on the time at which the watch's snapshot was current."""
         self._parts: Updates = {}
         self._held: Updates = {}
-        """What a site that lost its data does not know.  Providers get time to register again."""
+        """The instances that are missing after the site lost its data.
+
+        Their removal is delayed so that their providers can register again.
+        """
         self._held_until = 0.0
         self._changed_at_s = 0.0
         self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
@@ -127,7 +143,7 @@ class SiteLink:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # The channel calls these
+    # Channel callbacks
 
     def connected(self, connection: Connection) -> None:
         self._watch_id, self._parts = 0, {}
@@ -137,9 +153,9 @@ class SiteLink:
         task.add_done_callback(self._tasks.discard)
 
     def disconnected(self) -> None:
-        """Do nothing yet: another node of the site may answer in a moment."""
+        """Do nothing, because the channel may soon reconnect to another node of the site."""
 
-    # Whether the link is up
+    # Link health
 
     async def _notice_silence(self) -> None:
         last_contact_at, ticks = 0.0, 0
@@ -151,7 +167,7 @@ class SiteLink:
             elif connection is None and (why := self._channel.why_unreachable):
                 self._set_unready_reason(why)
             elif ticks >= SILENT_TICKS:
-                self._set_unready_reason("it does not answer")
+                self._set_unready_reason("The site is not responding.")
 
     async def _follow(self, connection: Connection) -> None:
         while connection is self._channel.connection:
@@ -163,7 +179,7 @@ class SiteLink:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _poll(self, connection: Connection) -> None:
-        """Find out how the other node is, and begin to watch there if that has not been done."""
+        """Fetch the remote node's status, and start the watch if it is not running yet."""
         site, requested_s = self.site, time.monotonic()
         status = wire.decode_status(await connection.request(wire.STATUS))
         await self._applied()
@@ -171,14 +187,15 @@ class SiteLink:
             return
         current_at_s = requested_s - status.age_ms / 1000
         is_behind = status.cluster == site.cluster and status.revision < site.revision
-        # A node that is more recent than the copy, and still behind, was restored from a backup.
+        # If a node is fresher than the copy but has a lower revision, it was restored from a
+        # backup.
         if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
             connection.send_frame(
                 wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True))
             )
         if status.age_ms > CUT_OFF_MS:
-            self._set_unready_reason(f"its node {status.node} has lost the majority there")
+            self._set_unready_reason(f"The site's node {status.node} has lost quorum.")
             self._channel.leave()
         elif connection is self._watching and not self._parts:
             site.current_at_s = max(site.current_at_s, current_at_s)
@@ -196,40 +213,41 @@ class SiteLink:
         if is_news and unready_reason:
             log.warning("%s", self.site.warning())
         elif is_news:
-            log.info("the link to site %s is up", self.site.name)
+            log.info("The link to site %s is up.", self.site.name)
 
     async def _catch_up(self) -> None:
-        """Make a linearizable read there."""
+        """Bring the copy up to date with a linearizable read at the remote site."""
         site, connection = self.site, self._watching
         if connection is None or site.unready_reason:
             raise TooStale(site.warning())
-        # The token may resolve whatever was copied, and no instance is needed in the answer.
+        # Use a copied service, which the token may resolve, and a filter that matches few
+        # instances.
         name = next(iter(site.catalog.services.by_name), site.name)
         read = wire.Resolve(name, Query("starting"), "linearizable")
         try:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.request(wire.RESOLVE, wire.encode(read))
-                await connection.fence()  # changes that waited for a full buffer come after it
+                await connection.fence()  # Wait for changes delayed by a full buffer.
                 await self._applied()
                 while self._parts:
                     await connection.fence()
                 await self._applied()
         except (TimeoutError, WaypostError):
             raise TooStale(
-                f"site {site.name} has not confirmed that the copy here is current: try again, or "
-                "use the default consistency"
+                f"Site {site.name} did not confirm that the local copy is current. Try again, or "
+                "use the default consistency."
             ) from None
 
     # The watch
 
     def _enqueue(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
         if self._queue.qsize() >= QUEUED_MAX:
-            connection.abort("its changes come faster than this node can apply them")
+            connection.abort("The site sends changes faster than this node can apply them.")
         else:
             self._queue.put_nowait(partial(self._take, connection, kind, watch_id, body))
 
     async def _applied(self) -> None:
-        """Wait until everything that has arrived so far is in the copy."""
+        """Wait until all events received so far have been applied to the copy."""
         self._queue.put_nowait(reached := asyncio.Event())
         await reached.wait()
 
@@ -242,10 +260,10 @@ class SiteLink:
             try:
                 await step()
             except Exception:
-                log.exception("site %s: an event could not be applied", self.site.name)
+                log.exception("Failed to apply an event from site %s.", self.site.name)
                 self._watch_id = _REFUSED
                 if self._channel.connection is not None:
-                    self._channel.connection.abort("a new snapshot is needed")
+                    self._channel.connection.abort("The link needs a new snapshot.")
 
     async def _take(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
         if watch_id != self._watch_id:
@@ -272,8 +290,8 @@ class SiteLink:
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
         try:
             instance = validate_instance(record.instance)
-        except Invalid as error:  # a later version there may allow more than the doors here expect
-            log.debug("site %s: an instance is left out: %s", self.site.name, error)
+        except Invalid as error:  # A newer version may allow values that the local APIs don't.
+            log.debug("Skipping an invalid instance from site %s: %s", self.site.name, error)
             return
         row = None if is_gone else self.site.row_of(replace(record, instance=instance))
         updates.setdefault(instance.service, {})[instance.id] = row

@@ -1,14 +1,14 @@
-"""Sends snapshots from one node to another, in chunks that are verified and can be resumed.
+"""Transfer snapshots between nodes in verified, resumable chunks.
 
-The sender offers a snapshot.  The receiver answers from which offset it wants it, and acknowledges
-each chunk by asking for the next one.  If the connection breaks, the sender offers the snapshot
-again and the receiver continues where it was.  The receiver writes to a separate file, which
-becomes valid only after it was read back whole.  An incomplete file is deleted at the next start,
-or when the sender gives up.
+The sender offers a snapshot, and the receiver responds with the offset to start from. The receiver
+acknowledges each chunk by requesting the next one. After a broken connection, the sender repeats
+the offer and the receiver resumes at its last offset. The receiver writes to a temporary file,
+which becomes valid only after it has been read back in full. An incomplete file is deleted at the
+next startup or when the sender gives up.
 
-Invariants: a node receives one snapshot at a time, and sends one to each peer, with at most
-``WINDOW`` chunks under way.  Each chunk is verified by its CRC-32, and the whole by its SHA-256.
-Threads read and write the files, so the event loop never waits for the disk.
+Invariants: A node receives at most one snapshot at a time and sends at most one to each peer, with
+at most ``WINDOW`` chunks in flight. Each chunk is verified with CRC-32, and the whole snapshot with
+SHA-256. File I/O runs on threads, so the event loop never blocks on the disk.
 """
 
 import asyncio
@@ -40,21 +40,33 @@ from waypost.errors import CorruptData, Unavailable, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 CHUNK_BYTES: Final = 256 << 10
+"""The size of a chunk. It is small so that consensus messages on the same connection wait little.
+"""
 WINDOW: Final = 4
+"""The maximum number of unacknowledged chunks.
+
+Four overlap network and disk I/O with 1 MiB buffered.
+"""
 OFFER_RETRY_S: Final = 0.5
+"""How often an offer is repeated, because frames are dropped while the connection is not ready."""
 SILENT_S: Final = 5.0
-"""The sender gives up if nothing moves for this long."""
+"""The sender gives up after this long without progress. A working disk writes a chunk much faster.
+"""
 RETENTION_S: Final = 30.0
-"""The receiver keeps an incomplete file for this long, so that the sender can continue."""
+"""How long the receiver retains an incomplete file.
+
+It leaves the sender time to reconnect and resume.
+"""
 
 Send = Callable[[int, int, bytes], bool]
 Sent = Callable[[int, int, bool], None]
-"""Called with the peer, the index of the snapshot, and whether it arrived."""
+"""A callback that receives the peer's id, the snapshot index, and whether the transfer succeeded.
+"""
 Staged = Callable[[int, SnapshotMeta, Epoch], None]
 
 
 class SnapshotSender:
-    """The snapshots that this node sends, one to each peer."""
+    """The outgoing snapshot transfers of this node, at most one per peer."""
 
     def __init__(self, store: SnapshotStore, send: Send, on_sent: Sent) -> None:
         self._store = store
@@ -64,7 +76,7 @@ class SnapshotSender:
         self._last_stream = 0
 
     def begin(self, nid: int, index: int) -> None:
-        """Send the newest snapshot to ``nid``; ``on_sent`` gets the outcome."""
+        """Start sending the newest snapshot to a peer. The outcome is reported to ``on_sent``."""
         if nid in self._transfers:
             return
         self._last_stream += 1
@@ -78,7 +90,7 @@ class SnapshotSender:
             await out.run()
             ok = True
         except (WaypostError, OSError) as error:
-            log.warning("snapshot for %08x not delivered: %s", out.nid, error)
+            log.warning("Failed to send a snapshot to node %08x: %s", out.nid, error)
         finally:
             del self._transfers[out.nid]
         self._on_sent(out.nid, index, ok)
@@ -96,10 +108,10 @@ class SnapshotSender:
                 out.done(done)
 
     def lost(self, nid: int) -> None:
-        """The connection broke: end the transfer, which can be continued later."""
+        """End the transfer to a peer whose connection broke. A later transfer can resume it."""
         out = self._transfers.get(nid)
         if out is not None:
-            out.done(StreamDone(out.stream, False, "connection lost"))
+            out.done(StreamDone(out.stream, False, "The connection was lost."))
 
     async def close(self) -> None:
         tasks = [out.task for out in self._transfers.values()]
@@ -109,7 +121,7 @@ class SnapshotSender:
 
 
 class _OutgoingSnapshot:
-    """One transfer, at the sender."""
+    """The sender's side of one transfer."""
 
     def __init__(self, store: SnapshotStore, send: Send, nid: int, stream: int) -> None:
         self.nid = nid
@@ -122,20 +134,22 @@ class _OutgoingSnapshot:
         self._done: StreamDone | None = None
 
     def wanted(self, offset: int) -> None:
-        """The receiver has everything below ``offset``."""
+        """Record that the receiver has all bytes before ``offset``."""
         self._wanted = offset
         self._progress.set()
 
     def done(self, done: StreamDone) -> None:
-        """The receiver has everything, or has refused the snapshot."""
+        """Record that the transfer has completed or was aborted."""
         self._done = done
         self._progress.set()
 
     async def run(self) -> None:
-        """Send the snapshot, and return once it has arrived; raises an error if it cannot."""
+        """Send the snapshot and wait until the receiver confirms it. Raise an error on failure."""
         found = await asyncio.to_thread(self._store.newest)
         if found is None:
-            raise CorruptData("no snapshot on this disk is intact: the next one will be sent")
+            raise CorruptData(
+                "This node has no intact snapshot. The next snapshot that it writes will be sent."
+            )
         snap, chunks = found.snap, found.chunks
         ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
         known = encode_epoch(found.epoch)
@@ -143,7 +157,7 @@ class _OutgoingSnapshot:
         offer = peer_frames.encode(begin)
         reader = _ChunkReader(chunks)
         await self._offer(offer)
-        log.info("sending the snapshot at %d to %08x", snap.index, self.nid)
+        log.info("Sending the snapshot at index %d to node %08x.", snap.index, self.nid)
         offset = await asyncio.to_thread(reader.skip_to, self._wanted)
         while self._done is None:
             data = await asyncio.to_thread(reader.take)
@@ -159,7 +173,7 @@ class _OutgoingSnapshot:
         while self._done is None:
             await self._wait()
         if not self._done.ok:
-            raise Unavailable(f"the other side refused it: {self._done.why}")
+            raise Unavailable(f"The receiver did not accept the snapshot. {self._done.why}")
 
     async def _offer(self, offer: bytes) -> None:
         for _ in range(round(SILENT_S / OFFER_RETRY_S)):
@@ -170,7 +184,7 @@ class _OutgoingSnapshot:
                     await self._progress.wait()
             if self._wanted >= 0 or self._done is not None:
                 return
-        raise Unavailable(f"no answer within {SILENT_S:g} s")
+        raise Unavailable(f"The receiver did not respond within {SILENT_S:g} s.")
 
     async def _send_frame(self, kind: int, body: bytes) -> None:
         """Send a frame as soon as the connection accepts it."""
@@ -178,21 +192,23 @@ class _OutgoingSnapshot:
             if self._send(self.nid, kind, body):
                 return
             await asyncio.sleep(0.05)
-        raise Unavailable(f"the connection took nothing for {SILENT_S:g} s")
+        raise Unavailable(f"The connection accepted no data for {SILENT_S:g} s.")
 
     async def _wait(self) -> None:
-        """Wait for the next frame of the receiver."""
+        """Wait for the next frame from the receiver."""
         self._progress.clear()
         before = self._wanted
         try:
             async with asyncio.timeout(SILENT_S):
                 await self._progress.wait()
         except TimeoutError:
-            raise Unavailable(f"silent for {SILENT_S:g} s after {before} bytes") from None
+            raise Unavailable(
+                f"The receiver made no progress for {SILENT_S:g} s after {before} bytes."
+            ) from None
 
 
 class _ChunkReader:
-    """The content of a snapshot, in pieces of the size of a chunk."""
+    """Reads a snapshot in chunks of at most ``CHUNK_BYTES`` and hashes it."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
@@ -202,11 +218,11 @@ class _ChunkReader:
 
     @property
     def digest(self) -> bytes:
-        """The SHA-256 of everything that was read."""
+        """The SHA-256 hash of all bytes read so far."""
         return self._sha.digest()
 
     def take(self) -> bytes:
-        """Return the next piece; empty at the end."""
+        """Return the next chunk, or empty bytes at the end."""
         while not self._rest:
             chunk = next(self._chunks, None)
             if chunk is None:
@@ -219,14 +235,14 @@ class _ChunkReader:
         return part
 
     def skip_to(self, offset: int) -> int:
-        """Skip what the receiver has already, and return the new position."""
+        """Skip the bytes that the receiver already has, and return the new position."""
         while self.size < offset and self.take():
             pass
         return self.size
 
 
 class SnapshotReceiver:
-    """The snapshot that this node receives."""
+    """Receives snapshots from peers, one at a time."""
 
     def __init__(self, store: SnapshotStore, send: Send, on_staged: Staged) -> None:
         self._store = store
@@ -236,20 +252,20 @@ class SnapshotReceiver:
         self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
         self._task = asyncio.get_running_loop().create_task(self._work())
         self.is_allowed: Callable[[], bool] = lambda: True
-        """Whether a snapshot may come in now; not while this node writes one of its own."""
+        """A callback that returns False while the node is writing its own snapshot."""
 
     @property
     def is_busy(self) -> bool:
-        """Whether a snapshot is coming in."""
+        """Whether a snapshot is being received."""
         return self._incoming is not None
 
     def take(self, src: int, kind: int, body: bytes) -> None:
-        """Handle a frame from a sender; chunks beyond the window are dropped."""
+        """Queue a frame from a sender. The frame is dropped if the queue is full."""
         with contextlib.suppress(asyncio.QueueFull):
             self._inbox.put_nowait((src, kind, body))
 
     async def close(self) -> None:
-        """Stop receiving, and delete an incomplete file."""
+        """Stop receiving and delete any incomplete file."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         await self._drop()
@@ -260,14 +276,14 @@ class SnapshotReceiver:
                 async with asyncio.timeout(RETENTION_S if self._incoming else None):
                     item = await self._inbox.get()
             except TimeoutError:
-                log.warning("an incomplete snapshot is given up: its sender has stopped")
+                log.warning("Discarding an incomplete snapshot because its sender has stopped.")
                 await self._drop()
                 continue
             src, kind, body = item
             try:
                 await self._take(src, kind, body)
             except (WaypostError, OSError) as error:
-                log.warning("snapshot from %08x not taken: %s", src, error)
+                log.warning("Failed to receive a snapshot from node %08x: %s", src, error)
                 await self._drop(str(error))
 
     async def _take(self, src: int, kind: int, body: bytes) -> None:
@@ -297,16 +313,16 @@ class SnapshotReceiver:
             self._want(incoming)
             return
         if incoming is not None and incoming.src != src:
-            self._done(src, begin.stream, "another snapshot is coming in")
+            self._done(src, begin.stream, "The receiver is already receiving another snapshot.")
             return
         await self._drop()
         if not self.is_allowed():
-            self._done(src, begin.stream, "this node writes a snapshot of its own")
+            self._done(src, begin.stream, "The receiver is writing its own snapshot.")
             return
         epoch = decode_epoch(begin.epoch)
         writer = await asyncio.to_thread(self._store.begin, snap, epoch)
         self._incoming = _IncomingSnapshot(src, begin.stream, snap, epoch, writer)
-        log.info("taking the snapshot at %d from %08x", snap.index, src)
+        log.info("Receiving the snapshot at index %d from node %08x.", snap.index, src)
         self._want(self._incoming)
 
     def _want(self, incoming: "_IncomingSnapshot") -> None:
@@ -321,11 +337,11 @@ class SnapshotReceiver:
         if incoming is not None:
             with contextlib.suppress(WaypostError, OSError):
                 await asyncio.to_thread(incoming.writer.abort)
-            self._done(incoming.src, incoming.stream, why or "given up")
+            self._done(incoming.src, incoming.stream, why or "The receiver aborted the transfer.")
 
 
 class _IncomingSnapshot:
-    """One transfer, at the receiver."""
+    """The receiver's side of one transfer."""
 
     def __init__(
         self, src: int, stream: int, snap: SnapshotMeta, epoch: Epoch, writer: SnapshotWriter
@@ -340,7 +356,7 @@ class _IncomingSnapshot:
 
     def add(self, chunk: StreamChunk) -> None:
         if zlib.crc32(chunk.data) != chunk.crc:
-            raise CorruptData(f"chunk at {chunk.offset} does not match its checksum")
+            raise CorruptData(f"The chunk at offset {chunk.offset} does not match its checksum.")
         self.writer.add(chunk.data)
         self._sha.update(chunk.data)
         self.offset += len(chunk.data)
@@ -348,6 +364,7 @@ class _IncomingSnapshot:
     def finish(self, end: StreamEnd) -> tuple[SnapshotMeta, Epoch]:
         if (end.size, end.digest) != (self.offset, self._sha.digest()):
             raise CorruptData(
-                f"{self.offset} of {end.size} bytes arrived, or they do not match the checksum"
+                f"The snapshot is incomplete or does not match its checksum ({self.offset} of "
+                f"{end.size} bytes received)."
             )
         return self.writer.finish(), self.epoch

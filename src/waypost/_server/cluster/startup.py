@@ -1,8 +1,8 @@
-"""Opens a node: recovers its data directory, and chooses its log.
+"""Open a node by recovering its data directory and starting its engine.
 
-The data directory decides whose data it holds.  Its identity (cluster, node id and name) is written
-once, and a node with another name is refused.  If the directory has no cluster yet, the node first
-finds one or founds one with its peers (``bootstrap``).
+A data directory belongs to one node. Its identity (cluster id, node id and name) is written once,
+and a node with a different name is rejected. If the directory has no cluster yet, the node first
+joins or bootstraps one (see ``bootstrap``).
 """
 
 import contextlib
@@ -62,35 +62,38 @@ REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos":
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How a node is started."""
+    """The startup configuration of a node."""
 
     name: str = "local"
     data_dir: str = ""
-    """Where its log and its snapshots are; with an empty name everything stays in memory."""
+    """The directory for the log and snapshots. If empty, all data is kept in memory."""
     accept_data_loss: bool = False
-    """Start from a damaged log without the entries that cannot be read."""
+    """Whether to start from a damaged log by discarding its unreadable entries."""
     secret_file: str = ""
-    """Has the cluster's secret; a data directory keeps it from then on."""
+    """The path of a file with the cluster secret, which is then stored in the data directory."""
     must_be_secured: bool = False
-    """Serve nobody unless the registry asks everybody for a token.  A new one does so from the
-    first entry of its log."""
+    """Whether to serve clients only if the registry requires authentication.
+
+    A new registry is then secured by its first log entry.
+    """
     address: str = ""
-    """Where peers reach its native port; empty for a node without peers."""
+    """The address at which peers reach the native port, or empty for a node without peers."""
     initial_cluster: dict[str, str] = {}
-    """The initial cluster: the address of each node, by name (``--cluster``)."""
+    """The address of each node in the initial cluster, by name (``--cluster``)."""
     seeds: tuple[str, ...] = ()
-    """Nodes of the cluster to join (``--join``)."""
+    """The addresses of existing cluster nodes to join (``--join``)."""
     invite: ConnectionString | None = None
-    """With it, the node gets the secret of the cluster that it joins."""
+    """The invite that the node exchanges for the secret of the cluster that it joins."""
     follows_only: bool = False
-    """Join as a learner, without a vote, until ``waypost cluster add``."""
+    """Whether to remain a non-voting learner until ``waypost cluster add`` is run."""
     engine: str = "raft"
-    """The engine of a cluster that is founded now."""
+    """The engine to use when bootstrapping a new cluster."""
     settings: Settings = LAN
     etcd: EtcdSettings = EtcdSettings(endpoints=())
-    """How to reach an etcd; with endpoints, the node keeps everything there.
+    """The etcd connection settings. If endpoints are set, the node stores all data in etcd.
 
-    A member of a cluster has none here: it learns them when the cluster moves to an etcd."""
+    A cluster member has no endpoints here, and receives them when its cluster switches to etcd.
+    """
 
 
 async def open_node(
@@ -102,13 +105,22 @@ async def open_node(
     clock: Callable[[], int] = time.monotonic_ns,
     on_fatal: Callable[[BaseException], None],
 ) -> Node:
-    """Recover what the data directory holds, and take part in its cluster.
+    """Recover a node's data, connect the node to its cluster, and start it.
 
-    ``disk`` replaces the data directory, for example by a simulated disk in a test.  The node finds
-    its cluster through ``port``, before any door opens.
+    Args:
+        config: The node's name, storage and cluster.
+        node_settings: The node's limits and other settings, or None for the defaults.
+        disk: A replacement for the data directory, such as a simulated disk in a test.
+        port: The native port, through which a new node finds its cluster.
+        clock: A monotonic clock in nanoseconds.
+        on_fatal: Called when the node fails permanently.
 
-    Raises ``CorruptData`` for damage that this node cannot repair, and ``Invalid`` for a
-    configuration that contradicts itself or the data directory.
+    Returns:
+        The running node.
+
+    Raises:
+        CorruptData: The data directory has damage that this node cannot repair.
+        Invalid: The configuration is inconsistent or conflicts with the data directory.
     """
     _validate(config)
     keys = None if port is None else port.keys
@@ -141,7 +153,7 @@ async def _open_over_etcd(
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
 ) -> Node:
-    """Find or found the registry in an etcd, and take part in it without a disk."""
+    """Find or bootstrap the registry in etcd, and join it as a diskless node."""
     etcd = config.etcd
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
@@ -173,7 +185,7 @@ async def _open_over_etcd(
 
 
 def _nothing() -> None:
-    """Do nothing."""
+    """Do nothing. This is the cleanup callback when the caller owns the disk."""
 
 
 def _validate(config: NodeConfig) -> None:
@@ -181,13 +193,13 @@ def _validate(config: NodeConfig) -> None:
         validate_member_name(name)
     if config.initial_cluster and config.name not in config.initial_cluster:
         raise Invalid(
-            f"cluster: {config.name!r} is not among "
-            f"{', '.join(config.initial_cluster)}: name this node too",
+            f"This node ({config.name!r}) is not in the initial cluster "
+            f"({', '.join(config.initial_cluster)}). Add it to --cluster.",
             field="cluster",
         )
     if (config.initial_cluster or config.seeds) and not config.data_dir:
         raise Invalid(
-            "data directory: a member of a cluster needs one: name a directory",
+            "A cluster member requires a data directory. Pass --data-dir.",
             field="data directory",
         )
 
@@ -195,14 +207,14 @@ def _validate(config: NodeConfig) -> None:
 def make_core(
     me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
 ) -> Core:
-    """Make the consensus core that an epoch asks for."""
+    """Create the consensus core for an epoch's engine."""
     if epoch.engine == ALONE:
         return SoloCore(me, boot)
     kind = REPLICATED.get(epoch.engine)
     if kind is None:
         raise Invalid(
-            f"engine: {epoch.engine!r} of epoch {epoch.number} is not known to this version: "
-            "upgrade this node",
+            f"Epoch {epoch.number} uses the engine {epoch.engine!r}, which this version does not "
+            "support. Upgrade this node.",
             field="engine",
         )
     return kind(
@@ -217,7 +229,7 @@ def make_core(
 
 
 def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> MemberEngine:
-    """Make and start the log of a node without a disk."""
+    """Create and start the engine of an in-memory node."""
     lineage = int(node.cluster, 16)
     boot = Boot(epoch=_alone(lineage, _NID_IN_MEMORY, node.name))
     config = NodeConfig(name=node.name)
@@ -256,12 +268,12 @@ def _open(
     storage = Storage(wal, snapshots, shut)
     try:
         _note_peers(disk, identity, boot)
-        # A forced epoch has another lineage than the cluster's first one.  This also holds for a
-        # node that was only told of it and has no data yet.
+        # After a forced recovery, the lineage differs from the cluster id. This also applies to a
+        # new node that has received the epoch but has no data yet.
         epoch = boot.epoch or boot.left
         begun = epoch or identity.epoch
         lineage = cluster_id if begun is None else begun.lineage
-        # Clients recognise the data by it, and drop the revisions that they saw of the old data.
+        # Clients identify the data by its lineage, and discard their revisions when it changes.
         known_as = f"{lineage:016x}"
         node = new_node(known_as, catalog)
         applied = boot.snap.index
@@ -348,7 +360,7 @@ def _engine(
 
 
 async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> DirectoryIdentity:
-    """Return whose data this directory holds; an empty directory gets an identity first."""
+    """Return the directory's identity, first creating it and finding the cluster if necessary."""
     identity = read_identity(disk, config.data_dir)
     if identity is None:
         nid = generate_nid()
@@ -367,8 +379,8 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
         write_identity(disk, identity)
     if identity.node != config.name:
         raise Invalid(
-            f"name: {config.data_dir} belongs to node {identity.node!r}, not {config.name!r}: "
-            f"start it with --name {identity.node}, or give this node a directory of its own",
+            f"{config.data_dir} belongs to node {identity.node!r}, not {config.name!r}. Pass "
+            f"--name {identity.node}, or use a separate directory for this node.",
             field="name",
         )
     if not identity.cluster:
@@ -381,8 +393,8 @@ async def _find_cluster(
 ) -> DirectoryIdentity:
     if port is None or not (config.initial_cluster or config.seeds):
         raise Invalid(
-            f"cluster: {config.data_dir} was made for a cluster, and has not found it yet: start "
-            "it with --cluster or --join",
+            f"{config.data_dir} was created for a cluster but has not joined one yet. Start the "
+            "node with --cluster or --join.",
             field="cluster",
         )
     found = identity
@@ -411,12 +423,12 @@ async def _find_cluster(
 
 
 def _alone(lineage: int, nid: int, name: str) -> Epoch:
-    """The first epoch of a node without peers."""
+    """Build the first epoch of a node without peers."""
     return Epoch(lineage, 1, ALONE, {nid: Peer(name, "")}, 1, nid)
 
 
 def _note_peers(disk: Disk, identity: DirectoryIdentity, boot: Boot) -> None:
-    """Store whether peers can repair this node: the next start treats damage accordingly."""
+    """Record whether the node has peers, which determines how the next startup handles damage."""
     epoch = boot.left or boot.epoch
     has_peers = epoch is not None and set(epoch.members) != {identity.nid}
     if epoch is not None and has_peers != identity.has_peers:

@@ -1,1 +1,1 @@
-"""What a node does for its clients: verbs, the write queue, sessions and watches."""
+"""The client-facing core of a node: operations, the write queue, sessions and watches."""

@@ -1,7 +1,7 @@
-"""Does long work in pieces, between which the event loop serves everybody else.
+"""Split long-running work into chunks, so that the event loop can serve other requests.
 
-The catalog goes on changing between two pieces.  So a long answer names the revision at which it
-began: everything in it is at least that new.
+The catalog may change between chunks. A long response therefore reports the revision at which it
+started, and all of its data is at least that recent.
 """
 
 import asyncio
@@ -11,14 +11,19 @@ from time import thread_time
 from typing import Any, Final, TypeVar
 
 TIME_SLICE_S: Final = 0.002
-"""Of processor time, so that a short answer is one piece however busy the machine is."""
+"""How long a task may run before it yields to the event loop.
+
+This is measured in CPU time, so a short response is never split just because the machine is busy.
+"""
 CHUNK_BYTES: Final = 65_536
+"""The target size of a response chunk. It matches asyncio's default write buffer limit."""
 _SORTED_AT_ONCE: Final = 4_096
+"""The length of one sorted run, which is short enough to sort in about one time slice."""
 _T = TypeVar("_T")
 
 
 async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
-    """Go through items, and pause whenever making and using them has taken ``TIME_SLICE_S``."""
+    """Iterate over items, yielding to the event loop after every ``TIME_SLICE_S`` of work."""
     until_s = thread_time() + TIME_SLICE_S
     for item in items:
         yield item
@@ -28,7 +33,7 @@ async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
 
 
 async def sorted_cooperatively(items: Iterable[_T]) -> Iterable[_T]:
-    """Sort short runs of items.  They are merged as the result is read."""
+    """Sort items in short runs, and return an iterator that merges the runs lazily."""
     runs: list[list[Any]] = [[]]
     async for item in cooperatively(items):
         if len(runs[-1]) == _SORTED_AT_ONCE:
@@ -40,9 +45,9 @@ async def sorted_cooperatively(items: Iterable[_T]) -> Iterable[_T]:
 
 
 async def json_array(items: Iterable[bytes]) -> list[bytes]:
-    """Make an array of values that are encoded as they are read, as the pieces of a body.
+    """Build a JSON array from lazily encoded values, and return it as a list of chunks.
 
-    An empty value is left out.  It lets a filter that finds nothing for a while pause, too.
+    Empty values are skipped. A filter can produce them to allow a pause while it finds no matches.
     """
     chunks, chunk, separator = list[bytes](), bytearray(b"["), b""
     async for item in cooperatively(items):
@@ -56,7 +61,7 @@ async def json_array(items: Iterable[bytes]) -> list[bytes]:
 
 
 def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small parts of a body, so that each write is worth its while."""
+    """Combine small parts of a body into larger chunks to reduce the number of writes."""
     held: list[bytes] = []
     size = 0
     for part in parts:

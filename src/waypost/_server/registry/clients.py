@@ -16,9 +16,9 @@ class Clients:
         self.connections = 0
         """The number of open native connections."""
         self.on_move: list[Callable[[], None]] = []
-        """Called when all clients should move to another node."""
+        """Callbacks that redirect all clients to another node."""
         self.on_rebalance: list[Callable[[list[str]], None]] = []
-        """Called with addresses when one client should move to each of them."""
+        """Callbacks that receive a list of addresses and redirect one client to each address."""
         self._rebalanced_ns = now_ns
 
     def connected(self) -> None:
@@ -30,7 +30,7 @@ class Clients:
         self.connections -= 1
 
     def move_all(self) -> None:
-        """Send all clients to another node."""
+        """Redirect all clients to another node."""
         for move in self.on_move:
             move()
 
@@ -39,7 +39,7 @@ class Clients:
         return now_ns - self._rebalanced_ns >= REBALANCE_NS
 
     def rebalance(self, peers: PeerNodes, now_ns: int) -> None:
-        """Send surplus clients to the nodes that have fewer."""
+        """Redirect surplus clients to the nodes that have fewer clients."""
         self._rebalanced_ns = now_ns
         addresses = peers.share_clients(self.connections)
         for rebalance in self.on_rebalance:

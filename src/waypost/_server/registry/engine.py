@@ -1,11 +1,11 @@
-"""The interface between a node and its log: bytes go in, and come out as an ordered stream.
+"""The interface between a node and its log, which turns proposed entries into an ordered stream.
 
-A node uses nothing but ``Engine``.  Where engines differ, ``EngineStatus`` says so, and no code
-tests for their classes.
+A node depends only on ``Engine``. Differences between engines are exposed through ``EngineStatus``,
+so no code checks an engine's class.
 
-Invariants: entries reach the sink in the order of their indexes, each once.  Each token gets
-exactly one ``committed`` or ``refused``.  A committed entry is durable, unless the status says that
-the engine is in memory.
+Invariants: The sink receives each entry exactly once, in index order. Each request id gets exactly
+one ``committed`` or ``refused`` call. A committed entry is durable unless the status reports an
+in-memory engine.
 """
 
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ from waypost.errors import WaypostError
 
 
 class EngineStatus(msgspec.Struct, frozen=True, gc=False):
-    """The kind and the state of an engine."""
+    """The type and current state of an engine."""
 
     engine: str
     role: str
@@ -30,74 +30,75 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     writable: bool
     members: tuple[str, ...]
     addresses: tuple[str, ...] = ()
-    """The native addresses of the members; empty for a node without peers."""
+    """The native addresses of the members, or empty for a node without peers."""
     released: bool = True
-    """Whether a majority of the members holds everything from before their epoch."""
+    """Whether a majority of the members has stored all entries of the previous epochs."""
 
 
 class Sink(Protocol):
-    """What an engine tells its node."""
+    """The callbacks through which an engine notifies its node."""
 
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply the entry at ``index``.
 
-        ``token`` is 0 unless this engine's ``append`` proposed the entry.
+        ``request_id`` is the value passed to ``append``, or 0 if this engine did not propose the
+        entry.
         """
         ...
 
     def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
-        """The append or the barrier under ``token`` failed.
+        """Handle the failure of the append or barrier with this request id.
 
-        If ``is_certain``, the entry is not in the log and never will be.  Otherwise it may still be
-        committed.
+        If ``is_certain`` is true, the entry will never be committed. Otherwise its outcome is
+        unknown.
         """
         ...
 
     def caught_up(self, request_id: int) -> None:
-        """Everything that was committed before ``barrier(token)`` has been handed over."""
+        """Complete a barrier, after all entries committed before it have been delivered."""
         ...
 
     def settled(self) -> None:
-        """The engine has done what was due, and can take the next batch."""
+        """Signal that the engine has finished its pending work and can accept the next batch."""
         ...
 
     def changed(self) -> None:
-        """The leader, the role or the epoch changed."""
+        """Handle a change of the leader, the role or the epoch."""
         ...
 
     def ended(self, error: WaypostError) -> None:
-        """The log failed for good; entries that were on their way may or may not be committed."""
+        """Handle a permanent failure of the log. The outcome of in-flight entries is unknown."""
         ...
 
     def dump(self) -> tuple[int, Iterator[bytes]]:
-        """The present state: its revision, and its bytes in small pieces."""
+        """Return the current revision and the encoded state in small chunks."""
         ...
 
     def load(self, chunks: Iterator[bytes]) -> Catalog:
-        """Decode the state of a snapshot; called on another thread."""
+        """Decode a snapshot into a catalog. This is called on another thread."""
         ...
 
     def restored(self, catalog: Catalog) -> None:
-        """Continue from this state; the entries after its snapshot follow."""
+        """Switch to a catalog loaded from a snapshot. Later entries are delivered next."""
         ...
 
 
 class OrderedLog(Protocol):
-    """Appends entries and confirms reads."""
+    """A log that appends entries and confirms linearizable reads."""
 
     @property
     def is_busy(self) -> bool:
-        """Whether a write is on its way to the disk, so that new commands should wait."""
+        """Whether a disk write is in progress, in which case new commands should wait."""
         ...
 
     @property
     def can_append(self) -> bool:
-        """Whether this node may append; otherwise it forwards its writes to the leader."""
+        """Whether this node may append. If not, it forwards its writes to the leader."""
         ...
 
     @property
     def leader_nid(self) -> int:
-        """The node id of the leader; 0 if there is none or it is not known."""
+        """The node id of the leader, or 0 if no leader is known."""
         ...
 
     def append(self, payload: bytes, request_id: int) -> None:
@@ -105,21 +106,21 @@ class OrderedLog(Protocol):
         ...
 
     def barrier(self, request_id: int) -> None:
-        """Call ``caught_up`` once everything that is committed by now has been applied."""
+        """Call ``Sink.caught_up`` once all entries committed so far have been applied."""
         ...
 
 
 class Engine(OrderedLog, Protocol):
-    """The log under a node."""
+    """A node's log, with its status and lifecycle."""
 
     @property
     def status(self) -> EngineStatus: ...
 
     @property
     def fresh_ns(self) -> int:
-        """A time at which everything that was committed had been applied here.
+        """The last time at which this node was known to have applied all committed entries.
 
-        ``FOREVER`` if this node always has everything, and 0 if it never had.
+        The value is ``FOREVER`` if the node is always current, and 0 if it has never caught up.
         """
         ...
 
@@ -131,13 +132,13 @@ class Engine(OrderedLog, Protocol):
 
     @property
     def syncs(self) -> tuple[int, float]:
-        """How often the log was made durable, and how many seconds that took in total."""
+        """The number of disk syncs and their total duration in seconds."""
         ...
 
     async def require_private_log(self) -> None:
-        """Raise ``Invalid`` if the log is an external one to which strangers can write."""
+        """Raise ``Invalid`` if the log is external and unauthenticated clients can write to it."""
         ...
 
     async def stop(self) -> None:
-        """Finish the writes that are on their way to the disk, and close the log."""
+        """Finish pending disk writes and close the log."""
         ...

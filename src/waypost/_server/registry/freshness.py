@@ -11,11 +11,17 @@ from waypost._server.registry.reads.linearizable import LinearizableReads
 from waypost.errors import CutOff, ReadOnly, Unavailable
 
 AGE_UNKNOWN_MS: Final = 2**53 - 1
-"""The age of data that was never confirmed: the largest integer that JSON clients read exactly."""
+"""The age reported for data that was never confirmed. It is the largest safe integer in JSON."""
 CUT_OFF_MS: Final = 2_000
-"""A node without a quorum for longer than this is cut off, and the others may act without it."""
+"""A node without a quorum for this long is considered cut off.
+
+The limit is long enough to outlast a normal election.
+"""
 MAJORITY_WAIT_S: Final = 0.5
-"""How long a node that was stalled gets to read the messages that arrived in the meantime."""
+"""How long to wait for a quorum before reporting a cut-off.
+
+It lets a stalled node read the messages that arrived in the meantime.
+"""
 
 
 class Freshness:
@@ -29,7 +35,7 @@ class Freshness:
         self.reads = LinearizableReads(self._start_read, asyncio.get_running_loop())
 
     def start(self, engine: Engine) -> None:
-        """Follow the engine of a node that has started."""
+        """Start tracking the engine once the node has started."""
         self._engine = engine
 
     def tick(self, now_ns: int) -> None:
@@ -42,7 +48,7 @@ class Freshness:
         fresh_ns = FOREVER if self._engine is None else self._engine.fresh_ns
         if fresh_ns == FOREVER:
             return 0
-        # The state never goes back, so it stays this fresh when a new epoch begins.
+        # The catalog never rolls back, so its freshness carries over to a new epoch.
         self._fresh_ns = max(self._fresh_ns, fresh_ns)
         if self._fresh_ns == 0:
             return AGE_UNKNOWN_MS
@@ -61,7 +67,7 @@ class Freshness:
         return barrier
 
     async def require_majority(self) -> None:
-        """Raise ``CutOff`` if the node cannot confirm anything for the whole cluster."""
+        """Raise ``CutOff`` if the node has lost contact with a quorum."""
         if self.age_ms() <= CUT_OFF_MS:
             return
         with contextlib.suppress(TimeoutError, Unavailable):
@@ -69,17 +75,18 @@ class Freshness:
                 await self.barrier()
                 return
         raise CutOff(
-            f"{self.describe_silence()}, so it cannot confirm this: ask another node; no lease "
-            "ends while there is no majority"
+            f"{self.describe_silence()} It cannot confirm this request, so try another node. "
+            "Leases do not expire while the cluster has no quorum."
         )
 
     def describe_silence(self) -> str:
-        """Describe how long the node has been without a quorum."""
+        """Return a sentence that states how long the node has been without a quorum."""
         age_ms = self.age_ms()
-        since = "since it started" if age_ms == AGE_UNKNOWN_MS else f"for {age_ms / 1000:.0f} s"
-        return f"{self._name} has heard no majority of the members {since}"
+        if age_ms == AGE_UNKNOWN_MS:
+            return f"Node {self._name} has had no quorum since it started."
+        return f"Node {self._name} lost quorum {age_ms / 1000:.0f} s ago."
 
     def _start_read(self, token: int) -> None:
         if self._engine is None:
-            raise ReadOnly("the node is starting: try again in a moment")
+            raise ReadOnly("The node is starting. Try again in a moment.")
         self._engine.barrier(token)

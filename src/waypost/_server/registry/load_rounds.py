@@ -1,10 +1,10 @@
-"""Collects the load that providers report, and tells consumers the weights, round by round.
+"""Collect load reports from providers and publish instance weights to consumers in rounds.
 
-Load is not in the log, because it is worthless a second later.  Each node passes the reports of its
-own clients on to the other nodes, and computes the weights for its own watchers.
+Load is not written to the log, because it is outdated within a second. Each node relays its
+clients' reports to its peers and computes the weights for its own watchers.
 
-A round takes longer the more work it is, and providers are told to report no faster.  So load takes
-a bounded share of a node, and nothing while nobody reports.
+Rounds get longer as their work grows, and providers are instructed to report at most once per
+round. Load reporting therefore uses a bounded share of the node's CPU, and none without reports.
 """
 
 import asyncio
@@ -18,24 +18,33 @@ from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 
 FRAMES_PER_S: Final = 5_000
+"""The work budget in frames per second.
+
+Rounds are lengthened so that load reporting leaves most of the node's capacity to requests.
+"""
 ROUND_S_MAX: Final = 10.0
+"""The maximum length of a round, because older weights no longer reflect the actual load."""
 _INSTANCES_PER_FRAME: Final = 10
-"""To weigh so many instances is about as much work as one frame."""
+"""The number of instances whose weights cost about as much to compute as one frame costs to send.
+"""
 _BYTES_PER_FRAME: Final = 8_192
+"""The payload size that is charged as one additional frame, because large frames cost more."""
 _RELAYED_MAX: Final = 1_000
+"""The maximum number of reports per message to peers, which keeps these messages small."""
 _NUMBER_MAX: Final = 1e9
+"""The upper bound for reported values. It exceeds any real load and keeps sums finite."""
 
 Listener = Callable[[bytes], None]
-"""Takes the encoded weights of a service."""
+"""A callback that receives the encoded weights of a service."""
 
 
 class LoadRounds:
-    """The load of all services, as one node knows it."""
+    """One node's view of the load on all services."""
 
     def __init__(self) -> None:
         self.round_s = REPORT_S
         self.relay: Callable[[list[LoadReport]], None] = lambda _: None
-        """Passes reports on to the other nodes."""
+        """The callback that relays reports to the other nodes."""
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
         self._listeners: dict[ServiceName, set[Listener]] = {}
         self._uneven: set[ServiceName] = set()
@@ -53,12 +62,12 @@ class LoadRounds:
             self._listeners.pop(service, None)
 
     def report(self, load: LoadReport) -> None:
-        """Take the report of a client of this node, about an instance that is registered."""
+        """Validate, record and relay a local client's report about a registered instance."""
         for field in ("completed", "failed", "open_s", "open"):
             if not 0 <= getattr(load, field) <= _NUMBER_MAX:
                 raise Invalid(
-                    f"{field}: {getattr(load, field)} is outside 0 to {_NUMBER_MAX:g}: report what "
-                    "happened since the last report",
+                    f"The value of {field} must be between 0 and {_NUMBER_MAX:g}, but is "
+                    f"{getattr(load, field)}. Report only the activity since the last report.",
                     field=field,
                 )
         self.add(load)
@@ -67,8 +76,8 @@ class LoadRounds:
             self._relay()
 
     def add(self, load: LoadReport) -> None:
-        """Take a valid report."""
-        # One instance that makes up processes must not slow the rounds of all the others.
+        """Record a report that has already been validated."""
+        # Cap the processes per instance, so that fake process ids cannot slow down the rounds.
         self._reporters.add((load.id, load.process % 64))
         if load.service in self._listeners:
             self._services[load.service].add(load)
@@ -97,7 +106,10 @@ class LoadRounds:
             self._begin_round()
 
     def _publish(self, service: ServiceName) -> float:
-        """Tell the weights unless they were even and still are; returns the work, in frames."""
+        """Publish a service's weights, and return the cost in frames.
+
+        Nothing is sent if the weights were equal in the previous round and still are.
+        """
         reports = self._services[service]
         weights, frames = reports.take(), len(reports) / _INSTANCES_PER_FRAME
         if weights or service in self._uneven:

@@ -1,4 +1,4 @@
-"""The form in which the parts of a server report their metrics to Prometheus."""
+"""The data type in which server components report their Prometheus metrics."""
 
 from typing import Literal
 
@@ -12,4 +12,4 @@ class Metric(msgspec.Struct, frozen=True, gc=False):
     kind: Literal["counter", "gauge", "histogram"]
     help: str
     samples: list[tuple[dict[str, str], float]]
-    """Of a histogram: its buckets, and then its sum."""
+    """The labels and value of each sample. A histogram lists its buckets, followed by its sum."""

@@ -1,13 +1,14 @@
-"""One node: the catalog, the log under it, and everything between the two.
+"""A registry node, which connects the catalog to its log.
 
-A door offers a write with ``offer``.  If this node may append to the log, the write joins the open
-batch, which is appended as soon as no earlier batch is on its way to the disk.  Otherwise the write
-is forwarded to the leader.  The engine hands back each entry once it is committed.  The replica
-then applies the entry and answers its client, the encoded answers of the changed services are
-dropped, and the watchers are told.  All of this runs on one event loop; only the disk has a thread
-of its own.
+An API submits a write with ``offer``. If this node may append to the log, the write joins the open
+batch, which is appended as soon as the previous batch is on disk. Otherwise the write is forwarded
+to the leader.
 
-Invariant: doors see the catalog between two entries, never in the middle of one.
+The engine delivers each entry once it is committed. The replica applies the entry and responds to
+the client. The node then invalidates the cached responses of the changed services and notifies
+their watchers. Everything runs on one event loop, except for disk I/O, which has its own thread.
+
+Invariant: APIs never observe a partially applied entry.
 """
 
 import asyncio
@@ -52,7 +53,7 @@ class Startup(NamedTuple):
 
 
 class Node:
-    """One node with its catalog, its sessions and its watches."""
+    """One registry node with its catalog, sessions and watches."""
 
     def __init__(
         self,
@@ -76,21 +77,21 @@ class Node:
         self.startup = Startup(clock())
         self.writes = WriteQueue(self.replica, clock, wall_ms, asyncio.get_running_loop())
         self.offer = self.writes.offer
-        """Queue a write; see ``WriteQueue.offer``."""
+        """Queue a write (see ``WriteQueue.offer``)."""
         self.awaited = AwaitedWrites()
         self.freshness = Freshness(name, clock)
         self.clients = Clients(clock())
         self.on_new_access: list[Callable[[], None]] = []
-        """Called after each change of an identity, and of whether grants are enforced."""
+        """Callbacks that run after an identity or the security mode changes."""
         self.on_status: list[Callable[[], list[str]]] = []
-        """Tell what an operator should do soon."""
+        """Callbacks that return operator warnings for the status report."""
         self.peers: PeerNodes | None = None
-        """The other nodes of the cluster; None if no node can join this one."""
+        """The other nodes of the cluster, or None if this node cannot have peers."""
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
         self.files = Files()
         self.native_addresses: tuple[str, ...] = ()
-        """Where clients reach each member of the cluster; empty for a cluster of one."""
+        """The native address of each cluster member, or empty for a single-node cluster."""
         self.admission = Admission()
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
@@ -104,14 +105,15 @@ class Node:
         self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
         self.commands_applied = 0
         self.is_expirer = False
-        """On etcd, where no node leads: whether this node does the work of a leader."""
+        """Whether this node performs the leader's duties on the etcd engine, which has no leader.
+        """
 
     # Start and stop
 
     def start(
         self, engine: Engine, *, waits_until_secured: bool = False, bootstraps_secured: bool = False
     ) -> None:
-        """Start serving on a log, with a full lease for each session of this node."""
+        """Start serving from an engine, and grant each of this node's sessions a full lease."""
         self._engine = engine
         self.startup = Startup(self.startup.started_ns, waits_until_secured, bootstraps_secured)
         self.freshness.start(engine)
@@ -120,7 +122,7 @@ class Node:
         self.ticker.start()
 
     def attach_peers(self, peers: PeerNodes) -> None:
-        """Connect the node to the rest of its cluster, which needs the node to exist first."""
+        """Attach the peers. They are created after the node because they refer to it."""
         self.peers = peers
 
     def set_expirer(self, is_expirer: bool) -> None:
@@ -132,7 +134,7 @@ class Node:
         self.startup = self.startup._replace(waits_until_secured=False)
 
     def changed(self) -> None:
-        """The leader changed: send the waiting writes where they can be taken now."""
+        """Reroute the pending writes after a change of the leader, role or epoch."""
         engine = self._engine
         if engine is None:
             return
@@ -141,9 +143,9 @@ class Node:
             self._liveness.leads(self.clock())
 
     async def hand_over(self) -> None:
-        """Let another node lead before a planned stop, so that the cluster needs no election.
+        """Transfer leadership before a planned stop, so that the cluster needs no election.
 
-        From now on, no client is sent to this node.
+        The node also stops reporting itself as ready, so no more clients are sent to it.
         """
         self._is_leaving = True
         if self.peers is not None:
@@ -151,7 +153,7 @@ class Node:
                 await self.peers.hand_over()
 
     async def stop(self) -> None:
-        """Refuse new requests, finish the writes that were appended, and close the log."""
+        """Reject new requests, finish the appended writes, and close the log."""
         self.is_stopping = True
         self.load_rounds.close()
         self.ticker.stop()
@@ -162,26 +164,30 @@ class Node:
             await self._engine.stop()
         if self.audit_trail is not None:
             await asyncio.to_thread(self.audit_trail.close)
-        going = Unavailable("the node is stopping: ask another node, or wait until it is back")
+        going = Unavailable(
+            "The node is stopping. Use another node, or wait until this node has restarted."
+        )
         self.writes.refuse_all(going)
         self.freshness.reads.refuse_all(going)
 
-    # The path of a write
+    # The write path
 
     def admit(self, kind: Kind) -> None:
-        """Raise an error unless this node can take a request of this kind now."""
+        """Raise an error if the node is stopping, has failed, or is too busy for the request."""
         if self.is_stopping:
-            raise Unavailable("the node is stopping: ask another node, or wait until it is back")
+            raise Unavailable(
+                "The node is stopping. Use another node, or wait until this node has restarted."
+            )
         if self._failure is not None:
             raise ReadOnly(
-                "this node has stopped after a failure, which its log explains, and takes no "
-                "writes: restart it; acknowledged writes are kept"
+                "This node has failed and no longer accepts writes. Check its log and restart "
+                "it. Acknowledged writes are not lost."
             )
         commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size)
 
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
-        """Apply a committed entry, answer its clients, and tell the watchers."""
+        """Apply a committed entry, respond to its clients, and notify the watchers."""
         applied = self.replica.committed(index, payload, request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied, self.catalog)
@@ -192,24 +198,24 @@ class Node:
             self._notify_access_change()
 
     def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
-        """A write or a read failed; unless ``is_certain``, the write may still be applied."""
+        """Handle a failed write or read. Unless ``is_certain``, a write may still be applied."""
         if request_id < 0:
             self.freshness.reads.refused(request_id, error)
         else:
             self.writes.refused(request_id, error, is_certain=is_certain)
 
     def caught_up(self, request_id: int) -> None:
-        """Everything that the reads under ``token`` must see has been applied."""
+        """Complete the linearizable reads that are waiting for this request id."""
         self.freshness.reads.caught_up(request_id)
 
     def ended(self, error: WaypostError) -> None:
-        """The log failed for good: refuse everything that waits, and everything that comes."""
+        """Reject all pending and future requests after a permanent failure of the log."""
         self._failure = error
         self.writes.refuse_all(error)
         self.freshness.reads.refuse_all(error)
 
     def settled(self) -> None:
-        """The engine can take the next batch."""
+        """Continue with the pending writes now that the engine can accept the next batch."""
         self.writes.settled()
 
     def dump(self) -> tuple[int, Iterator[bytes]]:
@@ -217,11 +223,11 @@ class Node:
         return self.catalog.revision, dump(self.catalog)
 
     def load(self, chunks: Iterator[bytes]) -> Catalog:
-        """Decode the state of a snapshot; this may run on another thread."""
+        """Decode a snapshot into a catalog. This may run on another thread."""
         return load(chunks)
 
     def restored(self, catalog: Catalog) -> None:
-        """Go on from a snapshot of another node, and bring every watcher up to it."""
+        """Switch to a catalog from a peer's snapshot, and bring all watchers up to date."""
         before, self.catalog = self.catalog, catalog
         self.replica.catalog = catalog
         self.observers.restored(before, catalog)
@@ -237,25 +243,25 @@ class Node:
 
     @property
     def fingerprint(self) -> str:
-        """By which clients know this registry; empty without a secret to prove it by."""
+        """The fingerprint that clients use to verify the registry, or empty without a secret."""
         return self.keys.fingerprint
 
     @property
     def certificate(self) -> bytes:
-        """The registry's, as PEM; empty without a secret."""
+        """The registry certificate in PEM format, or empty without a secret."""
         return b"" if self.keys.present is None else self.keys.present.certificate
 
     @property
     def operator_keys(self) -> list[bytes]:
-        """The keys that tokens of operators are made with; the first is for new ones."""
+        """The keys that verify operator tokens. The first key also signs new tokens."""
         return self.keys.operator_keys
 
     def left_ms(self, until_ms: int) -> int:
-        """How long it is until a moment of cluster time, but at least 1; 0 stands for never."""
+        """Return the milliseconds until a cluster-time deadline (at least 1), or 0 if it is 0."""
         return until_ms and max(1, until_ms - self.writes.cluster_ms(self.clock()))
 
     def tokens_left_ms(self) -> dict[str, int]:
-        """How long the last token works, for each identity whose tokens all end."""
+        """Return the remaining lifetime of each identity whose tokens all expire."""
         table = self.catalog.identities
         return {
             name: self.left_ms(max(credential.until_ms for credential in identity.credentials))
@@ -277,25 +283,25 @@ class Node:
 
     @property
     def age_ms(self) -> int:
-        """An upper bound of how far this node may be behind what a majority has committed."""
+        """An upper bound on how far this node lags behind the committed log."""
         return self.freshness.age_ms()
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node has heard no majority for a while.  Every door decides by this alone.
+        """Whether this node has lost contact with a quorum. All APIs use this one definition.
 
-        A node that is cut off confirms no renewal, because the other nodes may have ended the
-        lease.  It ends no lease either, because clients cannot renew where there is no majority.
+        A node that is cut off confirms no renewals, because the other nodes may have expired the
+        lease. It also expires no leases, because clients cannot renew them without a quorum.
         """
         return self.age_ms > CUT_OFF_MS
 
     def barrier(self) -> "asyncio.Future[None]":
-        """Wait until everything that was committed before this call has been applied here."""
+        """Wait until every entry committed before this call has been applied on this node."""
         return self.freshness.barrier()
 
     @property
     def is_blank(self) -> bool:
-        """Whether this node holds no data and has not heard yet whether there is any."""
+        """Whether this node is empty and does not know yet if the cluster has any data."""
         return self.catalog.revision == 0 and self.age_ms == AGE_UNKNOWN_MS
 
     # Liveness
@@ -308,7 +314,7 @@ class Node:
         grace_ms: int,
         connection: SessionConnection | None,
     ) -> OwnedSession:
-        """Watch over a session that was attached to this node."""
+        """Start tracking the lease of a session that was attached to this node."""
         return self.sessions.attached(
             session,
             attachment,
@@ -319,30 +325,30 @@ class Node:
         )
 
     def owned(self, session: str) -> OwnedSession | None:
-        """Return a session if this node owns it and no other node has taken it over."""
+        """Return the session if this node still owns it and it is not expiring, otherwise None."""
         held, known = self.sessions.find(session), self.catalog.sessions.find(session)
         if held is None or known is None or known.attachment != held.attachment:
             return None
         return None if held.is_expiring else held
 
     def sessions_of(self, name: str) -> list[Session]:
-        """The sessions that the node of this name owns."""
+        """Return the sessions that the named node owns."""
         return list(self.catalog.sessions.of_node(name))
 
     def now_ns(self) -> int:
-        """The time of this node's clock."""
+        """Return the time on this node's monotonic clock."""
         return self.clock()
 
     def last_contact_ns(self, name: str) -> int:
-        """When this node last heard another one; 0 if it never did."""
+        """Return the time of the last message from the named node, or 0 if there was none."""
         return 0 if self.peers is None else self.peers.last_contact_ns(name)
 
     def move_clients(self) -> None:
-        """Tell the clients of this node to move to another one."""
+        """Redirect this node's clients to another node."""
         self.clients.move_all()
 
     def tick(self) -> None:
-        """Do everything that is due."""
+        """Run the node's periodic work."""
         now = self.clock()
         self.freshness.tick(now)
         self._liveness.tick(now)
@@ -356,38 +362,39 @@ class Node:
     # Status
 
     def is_ready(self) -> tuple[bool, str]:
-        """Whether this node takes writes, and the reason if it does not."""
+        """Return whether this node accepts writes, together with the reason."""
         if self._engine is None:
-            return False, "starting"
+            return False, "The node is starting."
         if self._is_leaving or self.is_stopping:
-            return False, "stopping"
+            return False, "The node is stopping."
         if self.is_cut_off:
             if self.peers is not None and self.peers.removal:
-                return False, f"{self.peers.removal}: stop it, and erase its data directory"
+                return False, f"{self.peers.removal} Stop this node and erase its data directory."
             silence = self.freshness.describe_silence()
             stale_access_note = (
-                "" if self.catalog.mode == "open" else ", revoked tokens may still read"
+                ""
+                if self.catalog.mode == "open"
+                else " Revoked tokens may still be accepted for reads."
             )
-            return False, f"{silence}: writes fail{stale_access_note}, and reads may be out of date"
+            return False, f"{silence} Writes fail, and reads may be out of date.{stale_access_note}"
         status = self._engine.status
-        if not status.leader and status.role != "member":  # on an etcd every node writes
-            return False, "no leader"
+        if not status.leader and status.role != "member":  # On etcd, writes need no leader.
+            return False, "The cluster has no leader."
         if not status.writable:
-            return False, "the disk is full or failing: reads only"
+            return False, "The disk is full or failing, so this node is read-only."
         return True, "ready"
 
     @property
     def unready_reason(self) -> str:
-        """Why this node takes no writes, for people; empty while it does."""
+        """A message that explains why this node rejects writes, or empty if it accepts them."""
         is_ready, why = self.is_ready()
         return "" if is_ready else why
 
     @property
     def leader(self) -> str:
-        """The name of the leader as this node knows it; empty if there is none.
+        """The name of the current leader, or empty if none is known or this node is cut off.
 
-        On an etcd every node writes and none leads, so this is the node itself.  A node that is cut
-        off knows no leader.
+        On the etcd engine every node can write, so each node reports itself as the leader.
         """
         if self.is_cut_off:
             return ""
@@ -396,7 +403,7 @@ class Node:
 
     @property
     def engine(self) -> Engine:
-        """The log under this node; raises ``ReadOnly`` until it is open."""
+        """The node's engine. Accessing it before the node has started raises ``ReadOnly``."""
         if self._engine is None:
-            raise ReadOnly("the node is starting: try again in a moment")
+            raise ReadOnly("The node is starting. Try again in a moment.")
         return self._engine

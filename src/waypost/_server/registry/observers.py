@@ -16,7 +16,7 @@ BOOKMARK_NS: Final = 10_000_000_000
 
 
 class Observers:
-    """Everything that follows a node's catalog. Caches are cleared before watchers are notified."""
+    """The observers of a node's catalog. Caches are invalidated before watchers are notified."""
 
     def __init__(self, catalog: Catalog, now_ns: int) -> None:
         self.responses = ResponseCache(catalog)
@@ -41,7 +41,7 @@ class Observers:
             self.key_waits.publish(applied.touched)
 
     def restored(self, before: Catalog, catalog: Catalog) -> None:
-        """Switch to a catalog from a snapshot, and bring every watcher up to it."""
+        """Switch to a catalog from a snapshot, and bring all watchers up to date."""
         for listener in self.on_services_changed:
             listener({*before.services.by_name, *catalog.services.by_name})
         self.responses.replace(catalog)

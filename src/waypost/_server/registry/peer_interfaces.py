@@ -1,6 +1,6 @@
-"""What the log, the node and its doors need of other nodes.
+"""The interfaces through which the log, the node and its APIs reach other nodes.
 
-``cluster`` implements these interfaces.
+The ``cluster`` package implements them.
 """
 
 import asyncio
@@ -13,28 +13,28 @@ from waypost._server.transport.peer_frames import Admitted, Invited
 
 
 class LogPeers(Protocol):
-    """What a log needs of its peers."""
+    """The peer operations that the log uses."""
 
     def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
-        """Send messages to peers, or drop them."""
+        """Send messages to peers. Messages that cannot be sent now are dropped."""
         ...
 
     def want(self, addresses: dict[int, str]) -> None:
-        """Stay connected to these nodes."""
+        """Maintain connections to the given nodes."""
         ...
 
     def send_snapshot(self, nid: int, index: int) -> None:
-        """Send a peer the newest snapshot; ``snapshot_sent`` reports the outcome."""
+        """Send the newest snapshot to a peer. The outcome is reported through ``snapshot_sent``."""
         ...
 
     @property
     def is_taking(self) -> bool:
-        """Whether a peer is sending a snapshot to this node."""
+        """Whether this node is receiving a snapshot from a peer."""
         ...
 
 
 class PeerSecurity(Protocol):
-    """What the verbs of an admin need of the other nodes; see ``cluster.security``."""
+    """The cluster-wide steps of the admin operations, implemented in ``cluster.security``."""
 
     async def secure(self, *, may_send: bool) -> list[str]: ...
 
@@ -48,14 +48,14 @@ class PeerSecurity(Protocol):
 
 
 class PeerNodes(Protocol):
-    """What a node and its doors need of the other nodes."""
+    """The peer operations that a node and its APIs use."""
 
     @property
     def security(self) -> PeerSecurity: ...
 
     @property
     def removal(self) -> str:
-        """Why the others refuse this node for good; empty if they do not."""
+        """The reason why the peers permanently reject this node, or empty if they accept it."""
         ...
 
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
@@ -63,56 +63,57 @@ class PeerNodes(Protocol):
         ...
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
-        """Answer a node that is looking for its cluster."""
+        """Return the encoded response for a node that is looking for its cluster."""
         ...
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
-        """Answer a client's question about the members, or make the change that it asks for."""
+        """Perform a client's membership request and return the cluster's state."""
         ...
 
     async def all_seen(self, service: str, revision: int, deadline_ms: int) -> tuple[int, int]:
-        """Wait until every watcher of a service at the other nodes has applied ``revision``.
+        """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
-        Returns how many watchers there are, and how many had not confirmed at the deadline.
+        Returns:
+            The number of watchers, and how many of them had not confirmed by the deadline.
         """
         ...
 
     async def call_owner(self, name: str, session: str) -> None:
-        """Renew a session at the node that owns it."""
+        """Renew a session on the node that owns it."""
         ...
 
     async def call(self, name: str, method: str, body: bytes) -> bytes:
-        """Call a verb of another node, which that node offers with ``serve``."""
+        """Call a method that the named node has registered with ``serve``."""
         ...
 
     def serve(self, method: str, handler: Callable[[int, bytes], Awaitable[bytes]]) -> None:
-        """Answer a verb that other nodes call."""
+        """Register the handler for a method that other nodes can call."""
         ...
 
     def members(self) -> list[MemberView]:
-        """The members and learners, as this node knows them without asking."""
+        """Return the members and learners from this node's local state."""
         ...
 
     def last_contact_ns(self, name: str) -> int:
-        """When the node of this name was last heard; 0 if it never was."""
+        """Return the time of the last message from the named node, or 0 if there was none."""
         ...
 
     @property
     def are_reachable(self) -> bool:
-        """Whether clients of this node could go to another one."""
+        """Whether another node is available for this node's clients."""
         ...
 
     def share_clients(self, own: int) -> list[str]:
-        """Tell the peers how many clients this node has, and return where some of them should go.
+        """Send this node's client count to the peers, and return the addresses to move clients to.
 
         The result has one address for each client that should move.
         """
         ...
 
     async def hand_over(self) -> None:
-        """If this node leads, let another one lead."""
+        """Transfer leadership to another node if this node is the leader."""
         ...
 
     async def close(self) -> None:
-        """Close every connection to other nodes."""
+        """Close all peer connections."""
         ...

@@ -7,21 +7,24 @@ import msgspec
 from waypost._server.registry.auth.limits import Limits
 
 KEYS_BYTES_MAX: Final = 256 << 20
-"""Default size limit of all keys. Every node holds them in memory and in each snapshot."""
+"""The default size limit of the key-value store.
+
+Every node holds the whole store in memory and in each snapshot.
+"""
 
 
 class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a node that are fixed when it starts."""
 
     data_dir: str = ""
-    """The data directory, or empty for a node in memory. ``open_node`` sets it from its config."""
+    """The data directory, or empty for an in-memory node. ``open_node`` sets this field."""
     address: str = ""
     """The ``host:port`` at which other machines reach the native port, or empty if unknown."""
     keys_bytes_max: int = KEYS_BYTES_MAX
-    """The size limit of all keys together."""
+    """The size limit of the key-value store."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
     has_users_certificate: bool = False
     """Whether the TLS listeners use the operator's certificate instead of the registry's."""
     limits: Limits = msgspec.field(default_factory=Limits)
-    """The limits of each identity."""
+    """The per-identity limits."""

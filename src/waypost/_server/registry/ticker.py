@@ -8,7 +8,10 @@ from typing import Final
 log = logging.getLogger("waypost.server")
 
 TICK_S: Final = 0.05
-"""The resolution of lease expiry: small against the shortest lease, and cheap on an idle node."""
+"""The tick interval, which is the resolution of lease expiry.
+
+It is small compared with the shortest lease, and still cheap on an idle node.
+"""
 STALL_S: Final = 0.5
 """A tick this late means that the event loop was blocked and could not receive renewals."""
 
@@ -37,12 +40,14 @@ class Ticker:
             self._timer = None
 
     def _on_timer(self) -> None:
-        # A test may fake the node's clock, so only the time of the event loop shows a stall.
+        # Detect stalls with the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
         late_s = now_s - self._ticked_s - TICK_S
         if late_s > STALL_S:
             self.stalls += 1
-            log.warning("stalled for %.1f s; every lease is extended by this time", late_s)
+            log.warning(
+                "The event loop stalled for %.1f s. All leases are extended by that time.", late_s
+            )
             self._on_stall(int(late_s * 1e9))
         self._ticked_s = now_s
         self._tick()

@@ -1,11 +1,11 @@
-"""Runs callbacks later: on the event loop in a node, on virtual time in the simulator."""
+"""The timer interface, implemented by the event loop and by the simulator's virtual clock."""
 
 from collections.abc import Callable
 from typing import Protocol
 
 
 class Timer(Protocol):
-    """A callback that is due at a certain time."""
+    """A handle for a scheduled callback."""
 
     def cancel(self) -> None: ...
 
@@ -14,13 +14,13 @@ class Timers(Protocol):
     """The part of an event loop that schedules callbacks."""
 
     def time(self) -> float:
-        """The time in seconds since some fixed moment."""
+        """Return the monotonic time in seconds."""
         ...
 
     def call_soon(self, what: Callable[[], None], /) -> object:
-        """Call ``what`` after the present callback."""
+        """Schedule a callback to run after the current one."""
         ...
 
     def call_later(self, delay_s: float, what: Callable[[], None], /) -> Timer:
-        """Call ``what`` after so many seconds."""
+        """Schedule a callback to run after ``delay_s`` seconds."""
         ...

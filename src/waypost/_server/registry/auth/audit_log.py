@@ -1,16 +1,15 @@
-"""The audit trail: who changed what, one line of JSON for each write, in files beside the log.
+"""Record each write and its author as one line of JSON in the data directory.
 
-The lines are made when an entry is applied, from what the entry says.  So all nodes have the same
-ones, whoever is asked.  What was written while a node took over the whole state of another one is
-missing in its files.
+Lines are derived from log entries as they are applied, so every node has the same audit log. The
+exception is a node that installs a snapshot from a peer, whose trail lacks the writes that the
+snapshot skipped.
 
-A write is in the trail if the log says for whom it is: that is so for everybody who shows a token,
-and for everybody at all while tokens are asked for.  The values of keys, and the hashes of tokens,
-are left out.
+A write is recorded if its log entry names a principal. This is the case for every client that sends
+a token, and for all clients while authentication is enforced. Key values and token hashes are never
+recorded.
 
-Log-ins, refusals and reads of keys do not go through the log.  These *sightings* have files of
-their own at the node that saw them, with one line for each identity and minute, so that nobody can
-flood the trail with them.
+Logins, rejected requests and key reads do not pass through the replicated log. Each node records
+them in a separate *access log*, aggregated per identity and minute so that clients cannot flood it.
 """
 
 import json
@@ -36,27 +35,41 @@ log = logging.getLogger("waypost.audit")
 
 FOLDER: Final = "audit"
 FILE_BYTES_MAX: Final = 16 << 20
+"""The size at which a new file is started. Rotation then drops only a small part of the trail."""
 FILES_MAX: Final = 8
+"""The number of files to retain, which limits each log to about 128 MiB of disk space."""
 _CHUNK_BYTES: Final = 1 << 20
+"""The read size for exporting a log, so that a whole file is never held in memory."""
 _LAST_BYTES: Final = 8 << 20
-"""Within these, a file has a whole line."""
+"""How many bytes at the end of a file are searched for the last complete line.
+
+This exceeds the length of any line.
+"""
 _ABOUT_MAX: Final = 32
+"""The maximum number of subjects, such as keys, per access record. It keeps lines short."""
 _ABOUT_CHARS_MAX: Final = 200
+"""The length to which each subject is truncated, because clients control its text."""
 _encode_lines = msgspec.json.Encoder().encode_lines
 _STORED_NAMES: Final = {"add-credential": "add-proof", "expire-credentials": "end-proofs"}
-"""Audit files keep these original names, so that nodes of different versions write the same."""
+"""The original names of renamed commands.
+
+Audit files keep them so that all versions write identical lines.
+"""
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _LOGGED_FIELDS: Final = (
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
 )
-"""The fields of commands that say what they are about, and hold no secret."""
+"""The command fields that are safe to record. They identify the subject and contain no secrets."""
 _WITH_FURTHER: Final = ("register", "instance", "entry")
-"""The fields of commands in which there are more of these."""
+"""The command fields that hold nested structs, which are also searched for ``_LOGGED_FIELDS``."""
 
 
 class _AccessRecord(msgspec.Struct, gc=False):
-    """What one identity did within a minute; the time and the place are those of the first time."""
+    """One identity's events of one kind within a minute.
+
+    The time, protocol and address are those of the first event.
+    """
 
     time: str
     by: str
@@ -77,10 +90,10 @@ class _Line(msgspec.Struct, gc=False):
 
 
 class AuditTrail:
-    """The trail of one node."""
+    """The audit log and the access log of one node."""
 
     def __init__(self, data_dir: str, wall_ms: Callable[[], int]) -> None:
-        """Go on after the last line that is there."""
+        """Open the existing files and resume after the last recorded revision."""
         self._wall_ms = wall_ms
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._changes = _LineFiles(Path(data_dir) / FOLDER)
@@ -91,7 +104,7 @@ class AuditTrail:
         self._minute = wall_ms() // 60_000
 
     def applied(self, revision: Revision, applied: Applied) -> None:
-        """Add the writes of an entry that say for whom they are."""
+        """Record the writes of a log entry that are attributed to a principal."""
         if revision > self._last:
             time = time_text(applied.entry.wall_ms)
             lines = [
@@ -108,7 +121,7 @@ class AuditTrail:
             self._unwritten.append(_encode_lines(lines))
 
     def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
-        """Count a sighting."""
+        """Count an event in the access log."""
         seen = self._seen.get((by, what))
         if seen is None:
             time = time_text(self._wall_ms())
@@ -119,7 +132,10 @@ class AuditTrail:
             seen.about.append(about)
 
     def tick(self) -> None:
-        """Give the disk what is due.  Changes that a crash loses here come from the log again."""
+        """Pass pending lines to the writer thread.
+
+        Audit lines that are lost in a crash are recreated when the log is replayed.
+        """
         if self._unwritten:
             self._disk.submit(self._changes.append, self._unwritten)
             self._unwritten = []
@@ -133,24 +149,27 @@ class AuditTrail:
             self._disk.submit(self._access_log.append, [_encode_lines(seen)])
 
     def close(self) -> None:
-        """Write what is left."""
+        """Flush all pending lines and stop the writer thread."""
         self.tick()
         self._write_access_log()
         self._disk.shutdown()
 
     def lines(self, since: str) -> Iterator[bytes]:
-        """All changes from a moment on, in pieces of whole lines.  Another thread may read them."""
+        """Return the audit log from the time ``since`` onward, in chunks of complete lines.
+
+        The iterator may be consumed on another thread.
+        """
         self.tick()
         return self._changes.lines(since, self._disk.submit(lambda: None))
 
     def access_log(self, since: str) -> Iterator[bytes]:
-        """The same for sightings."""
+        """Return the access log from the time ``since`` onward, in chunks of complete lines."""
         self._write_access_log()
         return self._access_log.lines(since, self._disk.submit(lambda: None))
 
 
 class _LineFiles:
-    """The numbered files of one folder.  When there are too many, the oldest is dropped."""
+    """A directory of numbered log files. The oldest file is deleted when there are too many."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -166,11 +185,11 @@ class _LineFiles:
                         yield found
 
     def _files(self) -> list[Path]:
-        """From the oldest to the newest."""
+        """Return the log files, oldest first."""
         return sorted(self._folder.glob("[0-9]" * 20 + ".jsonl"))
 
     def append(self, chunks: list[bytes]) -> None:
-        """A disk that takes no lines stops neither the log nor the node."""
+        """Append lines. Disk errors are only logged, because they must not stop the node."""
         try:
             while chunks:
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
@@ -180,7 +199,7 @@ class _LineFiles:
                     file.write(b"".join(chunks[:count]))
                 chunks = chunks[count:]
         except OSError as error:
-            log.error("the audit trail lacks some lines: %s", error)
+            log.error("Some audit lines could not be written: %s", error)
 
     def _file_with_room(self) -> Path:
         files = self._files()
@@ -192,7 +211,7 @@ class _LineFiles:
         return self._folder / f"{int(files[-1].stem) + 1 if files else 1:020}.jsonl"
 
     def _repair(self) -> bytes:
-        """Remove a line that a power cut has left unfinished, and return the last whole one."""
+        """Truncate a partial line left by a power failure, and return the last complete line."""
         for path in reversed(self._files()):
             with path.open("r+b") as file:
                 start = max(0, file.seek(0, os.SEEK_END) - _LAST_BYTES)
@@ -205,20 +224,20 @@ class _LineFiles:
 
 
 def _time(line: bytes) -> str:
-    """The time of a line, which it begins with."""
+    """Extract the timestamp from the start of a line."""
     return line[len('{"time":"') :].partition(b'"')[0].decode()
 
 
 def time_text(unix_ms: int) -> str:
-    """A moment as lines have it, so that texts compare as times do."""
+    """Format a Unix time in milliseconds as ISO 8601 text, which sorts chronologically."""
     timestamp = datetime.fromtimestamp(unix_ms / 1000, UTC)
     return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
-    """What a command was about, and why it was refused if it was."""
+    """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int and not command.instance.node:
-        instance = command.instance  # most lines are these, and this is ten times as fast
+        instance = command.instance  # This fast path for the most common line is ten times faster.
         return {
             "what": "register",
             "service": instance.service,

@@ -1,12 +1,13 @@
-"""The clients that are connected to a node, at any door: how they came, and who they are.
+"""Track a node's client connections, and authenticate them.
 
-Every door asks here, so these rules stand once:
+All APIs use this module, so the following rules are implemented in one place:
 
-- Once the registry is secured, a token that came in clear from another machine is not used.
-- Once it is enforced, other machines are served by TLS alone.
-- A connection counts against its identity, and against its network until it has shown one.
+- Once the registry is secured, a token sent in plaintext from another machine is rejected.
+- Once authentication is enforced, other machines must use TLS.
+- A connection counts toward its identity's limits, or toward its network's limits until it
+  authenticates.
 
-While the registry is mixed, this also knows whom an enforcement would lock out.
+In mixed mode, the tracker also records which clients would be locked out by enforcement.
 """
 
 import asyncio
@@ -31,9 +32,14 @@ log = logging.getLogger("waypost.server")
 
 NATIVE: Final = "native"
 RECENT_S: Final = 70
-"""Clients that poll have no connection in between.  Prometheus, the slowest, asks once a minute."""
+"""How long an insecure client is still reported after its last request.
+
+Polling clients disconnect between requests, and the slowest, Prometheus, polls once a minute.
+"""
 _RECENT_MAX: Final = 4_096
+"""The maximum number of recent insecure clients to track, so that a scan cannot exhaust memory."""
 _SHOWN_MAX: Final = 20
+"""The maximum number of items in a list of warnings, which keeps the status readable."""
 
 
 class ServingNode(WritingNode, Protocol):
@@ -51,7 +57,7 @@ class ServingNode(WritingNode, Protocol):
 
 
 class ClientInfo:
-    """One connection of a client."""
+    """The address, protocol and principal of one client connection."""
 
     __slots__ = (
         "_all",
@@ -78,19 +84,24 @@ class ClientInfo:
         self.protocol = protocol
         self.address = address
         self.is_exposed = is_exposed
-        """Whether others on the network can read what it sends."""
+        """Whether the connection sends plaintext over the network."""
         self.is_relayed = False
-        """Whether it asks on behalf of somebody else, as a proxy does."""
+        """Whether the client is a proxy that sends requests on behalf of other clients."""
         self.transport: asyncio.BaseTransport | None = None
         self.principal: Principal | None = None
         self.insecure_reason = ""
-        """Why an enforced registry would refuse it; empty if it would not."""
+        """The reason why enforcement would reject this client, or empty if it would be accepted."""
 
     def identify(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
-        """Find out for whom it asks, by a token or by what its certificate or login stands for.
+        """Authenticate the client by its token, or by the token hashes of its certificate or login.
 
-        None means nobody, who needs no permission.  Raises ``Unauthenticated``, ``Denied`` for what
-        should have come by TLS, and ``Overloaded`` for one connection too many.
+        Returns:
+            The principal, or None if the client is anonymous and authentication is not enforced.
+
+        Raises:
+            Unauthenticated: The token is unknown, or a required token is missing.
+            Denied: The client must use TLS.
+            Overloaded: The identity or network has too many connections.
         """
         principal = self._find_principal(token, token_hashes)
         if principal is not None:
@@ -120,30 +131,41 @@ class ClientInfo:
             self.require_tls(None)
             if self.protocol == NATIVE or node.catalog.identities.is_enforced:
                 raise
-            return None  # other people's clients often still have a token of their former registry
+            # Third-party clients often still send a token from their previous registry.
+            return None
         self.require_tls(principal)
         return principal
 
     def require_tls(self, principal: Principal | None) -> None:
-        """Raise ``Denied`` if it came in clear, and may not."""
+        """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
         node = self._all.node
         if not self.is_exposed or (mode := node.catalog.mode) == "open":
             return
         remedy = self._all.ways_to_tls.get(self.protocol)
         if remedy is None and not node.keys.fingerprint:
-            return  # a node in memory that was started with --insecure has no other way
+            return  # An in-memory node started with --insecure cannot offer TLS.
         if principal is not None and principal.has_token:
             self._all.exposed(principal, self.address)
         elif mode == "mixed":
             return
-        # It is not sent on: a client would follow, and go on sending its token in clear first.
+        # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
+        # plaintext first.
         raise Denied(
-            "this registry asks everybody for a token, and takes it from other machines by TLS "
-            "alone: " + (remedy or "use the whole line that 'waypost allow' printed, with its '#'")
+            "This registry requires a token and accepts tokens from other machines only over "
+            "TLS. "
+            + (
+                remedy
+                or "Use the full connection string printed by 'waypost allow', including the "
+                "part after '#'."
+            )
         )
 
     def count_as_unauthenticated(self) -> None:
-        """Count it for its network until it says who it is; raises ``Overloaded``."""
+        """Count the connection toward its network's limit until it authenticates.
+
+        Raises:
+            Overloaded: The network has too many connections.
+        """
         if self._all.node.catalog.identities.is_enforced:
             self._count_for(self._all.usage_of(None, self.address))
 
@@ -157,44 +179,44 @@ class ClientInfo:
         self._usage = usage
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
-        """Tell the audit trail of something that does not go through the log."""
+        """Record an event of this client in the access log."""
         trail = self._all.node.audit_trail
         if trail is not None:
             by = by or (ANYONE if self.principal is None else self.principal.identity.name)
             trail.saw(by, what, self.protocol, self.address, about)
 
     def note_refusal(self, error: WaypostError) -> None:
-        """Tell the audit trail that it was not let in."""
+        """Record in the access log that the client was rejected."""
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
 
     def leave(self) -> None:
-        """Its connection has ended."""
+        """Stop tracking the connection after it has closed."""
         self._count_for(None)
         self._all.present.discard(self)
 
 
 class ConnectionTracker:
-    """All visitors of one node."""
+    """The client connections of one node, across all APIs."""
 
     def __init__(self, node: ServingNode, limits: Limits) -> None:
         self.node = node
         self.limits = limits
         self.present: set[ClientInfo] = set()
         self.ways_to_tls: dict[str, str] = {}
-        """For each door with a port for TLS, what a client must do to use it."""
+        """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
         self._by_identity: dict[str, Usage] = {}
         self._by_network: WeakValueDictionary[str, Usage] = WeakValueDictionary()
         self._recent: dict[tuple[str, str, str], int] = {}
         self._exposed: dict[str, tuple[Principal, str]] = {}
 
     def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> ClientInfo:
-        """Count a new connection, until it says ``leave``."""
+        """Track a new connection until its ``leave`` method is called."""
         client_info = ClientInfo(self, protocol, address, is_exposed=is_exposed)
         self.present.add(client_info)
         return client_info
 
     def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> ClientInfo:
-        """The same for a connection of this event loop."""
+        """Track a new connection, taking its address and TLS state from an asyncio transport."""
         theirs, ours = (_host(transport.get_extra_info(end)) for end in ("peername", "sockname"))
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
@@ -203,7 +225,7 @@ class ConnectionTracker:
         return client_info
 
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
-        """What somebody's requests count against; None for an admin."""
+        """Return the usage counters for a principal or its network, or None for an admin."""
         if principal is None or not principal.has_token:
             who = network_of(address)
             return self._by_network.get(who) or self._by_network.setdefault(who, self._new(who))
@@ -216,7 +238,7 @@ class ConnectionTracker:
         return Usage(who, self.limits, self.node.clock)
 
     def remember(self, client_info: ClientInfo) -> None:
-        """Keep a visitor with a flaw in mind for a while: it will probably come again."""
+        """Record an insecure client, so that it is still reported between its requests."""
         key = client_info.address, client_info.protocol, client_info.insecure_reason
         self._recent.pop(key, None)
         self._recent[key] = self.node.clock()
@@ -224,14 +246,14 @@ class ConnectionTracker:
             del self._recent[next(iter(self._recent))]
 
     def exposed(self, principal: Principal, address: str) -> None:
-        """Warn of a token that came in clear, until it ends."""
+        """Record that a token was sent in plaintext, and warn for as long as it is valid."""
         name = principal.identity.name
         if name not in self._exposed:
             log.warning("%s", _exposure(name, address))
         self._exposed[name] = principal, address
 
     def unsecured(self, insecure_reason: str = "") -> list[str]:
-        """Who still comes without a token or without TLS, or only with the given flaw."""
+        """Describe the clients that lack a token or TLS, optionally filtered by reason."""
         counts = Counter(
             (v.address, v.protocol, v.insecure_reason) for v in self.present if v.insecure_reason
         )
@@ -239,7 +261,7 @@ class ConnectionTracker:
         recent = {key for key, at_ns in self._recent.items() if at_ns > since_ns}
         return _first(
             [
-                f"{key[0]} comes to {self.node.name} by {key[1]} {key[2]} "
+                f"{key[0]} connects to {self.node.name} over {key[1]} {key[2]} "
                 + (f"({counts[key]} connected)" if key in counts else f"(in the last {RECENT_S} s)")
                 for key in sorted(recent | set(counts))
                 if insecure_reason in ("", key[2]) and not self._is_let_in(*key)
@@ -247,16 +269,20 @@ class ConnectionTracker:
         )
 
     def _is_let_in(self, address: str, _: str, insecure_reason: str) -> bool:
-        """Whether an admin has said that such clients need no token."""
+        """Return True if this is a local client that an admin allows without a token."""
         names = self.node.catalog.identities.by_name
         return insecure_reason == "without a token" and is_loopback(address) and LOCAL in names
 
     def warnings(self) -> list[str]:
-        """What an operator should do about clients and their tokens."""
+        """Return operator warnings about clients, tokens and an unfinished rotation."""
         node = self.node
         found = []
         if node.catalog.mode == "mixed":
-            found = [f"{each}: give it a line of 'waypost allow'" for each in self.unsecured()]
+            found = [
+                f"Some clients are not secured: {each}. Create a connection string with "
+                "'waypost allow'."
+                for each in self.unsecured()
+            ]
         for name, (principal, address) in self._exposed.items():
             with contextlib.suppress(Unauthenticated):
                 principal.refresh()
@@ -265,8 +291,8 @@ class ConnectionTracker:
             found.append(self._rotation())
         return found + _first(
             [
-                f"the token of {name!r} ends in {left_ms / 3_600_000:.0f} h: run 'waypost rotate "
-                f"{name}' if it is still needed"
+                f"The token of {name!r} expires in {left_ms / 3_600_000:.0f} h. Run 'waypost "
+                f"rotate {name}' if it is still needed."
                 for name, left_ms in node.tokens_left_ms().items()
                 if left_ms < WARN_OF_END_MS
             ]
@@ -280,13 +306,13 @@ class ConnectionTracker:
         }
         who = ", ".join(_first(sorted(outdated))) or "no native client of this node"
         return (
-            f"the previous fingerprint still works, and is used by {who}: when all have "
-            f"#{self.node.keys.fingerprint}, run 'waypost cluster rotate --finish'"
+            f"The previous fingerprint is still accepted and is used by {who}. When all clients "
+            f"use #{self.node.keys.fingerprint}, run 'waypost cluster rotate --finish'."
         )
 
 
 def _host(end: tuple[str, int] | str | None) -> str:
-    """The host at one end of a connection; a unix socket has a path or nothing there."""
+    """Return the host of a socket address. Unix sockets count as loopback."""
     return end[0] if isinstance(end, tuple) else "127.0.0.1" if end is not None else ""
 
 
@@ -297,6 +323,6 @@ def _first(lines: list[str]) -> list[str]:
 
 def _exposure(name: str, address: str) -> str:
     return (
-        f"a token of {name!r} was sent in clear by {address}, and may have been read on its way: "
-        f"'waypost rotate {name} --old 0s' makes another one"
+        f"A token of {name!r} was sent in plaintext by {address} and may have been intercepted. "
+        f"Replace it with 'waypost rotate {name} --old 0s'."
     )

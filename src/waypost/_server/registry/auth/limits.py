@@ -1,7 +1,7 @@
-"""What one identity may take of a node, so that a greedy client starves nobody else.
+"""Limit each identity's use of a node, so that one client cannot starve the others.
 
-Clients without an identity are counted by their network instead.  Admins have no limits.  What an
-identity keeps in the registry is counted where the log is applied (``catalog.ownership``).
+Anonymous clients are limited per network instead, and admins have no limits. Stored data is counted
+separately, when the log is applied (see ``catalog.ownership``).
 """
 
 from collections import Counter
@@ -17,13 +17,20 @@ from waypost.errors import Overloaded
 
 UNFINISHED: Final = "bytes of unfinished requests"
 UNFINISHED_BYTES_MAX: Final = 16 << 20
+"""The memory that one identity may occupy with partially received requests.
+
+It fits several large requests but stops a client from exhausting memory with slow uploads.
+"""
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
+"""One identity's share of the pending commands. An eighth leaves most of the queue to others."""
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
+"""One identity's share of the pending bytes. An eighth leaves most of the queue to others."""
 _SECOND_NS: Final = 1_000_000_000
+"""One second, the window of the write rate limit."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The limits of each identity that ``serve --limit`` can change."""
+    """The per-identity limits, which are configured with ``serve --limit``."""
 
     instances: int = 10_000
     checks: int = 10_000
@@ -31,11 +38,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     connections: int = 8_192
     watches: int = 100_000
     writes: int = 20_000
-    """Commands a second."""
+    """The maximum number of commands per second."""
 
 
 class Usage:
-    """What one identity or one network takes of this node now."""
+    """The resources that one identity or network currently uses on this node."""
 
     def __init__(self, who: str, limits: Limits, clock: Callable[[], int]) -> None:
         self.limits = limits
@@ -48,7 +55,7 @@ class Usage:
         self._writes_left = limits.writes
 
     def take(self, what: str, limit: int, count: int = 1) -> None:
-        """Count more of something; raises ``Overloaded`` if that would be too much."""
+        """Reserve ``count`` units of a resource, or raise ``Overloaded`` beyond ``limit``."""
         if count > 0 and self._taken[what] + count > limit:
             raise self._too_many(what, limit)
         self._taken[what] += count
@@ -57,11 +64,11 @@ class Usage:
         self._taken[what] -= count
 
     def begin_write(self, commands: int, size: int) -> None:
-        """Count a write until ``end_write``; raises ``Overloaded``."""
+        """Count a write as pending until ``end_write``, or raise ``Overloaded`` at a limit."""
         if self._waiting_commands >= _WAITING_COMMANDS_MAX:
-            raise self._too_many("unanswered writes", _WAITING_COMMANDS_MAX, 0.1)
+            raise self._too_many("pending writes", _WAITING_COMMANDS_MAX, 0.1)
         if self._waiting_bytes >= _WAITING_BYTES_MAX:
-            raise self._too_many("bytes of unanswered writes", _WAITING_BYTES_MAX, 0.1)
+            raise self._too_many("bytes of pending writes", _WAITING_BYTES_MAX, 0.1)
         if self._writes_left <= 0:
             self._begin_second()
         self._writes_left -= commands
@@ -73,26 +80,29 @@ class Usage:
         self._waiting_bytes -= size
 
     def _begin_second(self) -> None:
-        """A large write is taken whole, and the following seconds pay for it."""
+        """Start the next rate limit window, or raise ``Overloaded`` if it is too early.
+
+        A large write is accepted in full, and its excess delays the next window.
+        """
         limit, now_ns = self.limits.writes, self._clock()
         due_ns = self._second_ns + _SECOND_NS * (limit - self._writes_left) // limit
         if now_ns < due_ns:
-            raise self._too_many("writes", limit, (due_ns - now_ns) / 1e9, " a second")
+            raise self._too_many("writes", limit, (due_ns - now_ns) / 1e9, " per second")
         self._second_ns, self._writes_left = now_ns, limit
 
     def _too_many(self, what: str, limit: int, wait_s: float = 1.0, unit: str = "") -> Overloaded:
         is_option = what in Limits.__struct_fields__
-        remedy = f"start the nodes with --limit {what}=N" if is_option else "ask another node"
+        remedy = f"start the nodes with --limit {what}=N." if is_option else "use another node."
         return Overloaded(
-            f"{what}: {self._who!r} has reached its limit of {limit}{unit} at this node: wait, or "
-            + remedy,
+            f"{self._who!r} has reached its limit of {limit} {what}{unit} on this node. Retry "
+            "later, or " + remedy,
             retry_after=wait_s,
         )
 
 
 @contextmanager
 def share_of(usage: Usage | None, what: str, of_all: int) -> Generator[None]:
-    """Take one of something that a door has ``of_all`` of.  Nobody gets more than half of them."""
+    """Hold one of an API's ``of_all`` slots. A single identity may hold at most half of them."""
     if usage is not None:
         usage.take(what, of_all // 2)
     try:

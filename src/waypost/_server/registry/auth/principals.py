@@ -1,10 +1,11 @@
-"""Callers: for whom a request is, which its token proves, and what he may do.
+"""Authenticate requests and check the principal's permissions.
 
-A door finds the caller once for a connection or a request.  In a registry without identities, and
-for clients without a token while nothing is enforced, there is none, and nothing here costs time.
+An API looks up the principal once per connection or request. Anonymous clients have no principal
+unless authentication is enforced, so an open registry pays nothing for these checks.
 
-What a caller writes goes into the log with his name and generation.  If he was changed or revoked
-while that was under way, the log refuses it, and it is decided here once more.
+Each write is logged with the name and generation of its identity. If the identity is changed or
+revoked before the write is applied, the catalog rejects the write. Its permissions are then checked
+again here, and it is retried once.
 """
 
 from collections.abc import Sequence
@@ -41,24 +42,28 @@ from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
 from waypost.model import ServiceName
 
 SOCKET: Final = "socket"
-"""The door of requests that come by a node's unix socket."""
+"""The protocol name for requests that arrive on the node's Unix socket."""
 _PERMISSION_CACHE_MAX: Final = 1_024
+"""The maximum number of cached permission checks per principal.
+
+Most clients write to only a few services, and the limit bounds the memory that the rest can use.
+"""
 _NO_TOKEN: Final = (
-    "token: this registry wants to know who asks: set $WAYPOST to what 'waypost allow' printed, "
-    "'wpt_...@host:port'"
+    "Authentication required. Set $WAYPOST to the connection string printed by 'waypost allow' "
+    "('wpt_...@host:port')."
 )
 _UNKNOWN_TOKEN: Final = (
-    "token: it is unknown here: it was revoked or replaced, or is another registry's: an admin can "
-    "make a new one, with 'waypost rotate' or 'waypost allow'"
+    "The token is unknown. It was revoked or replaced, or it belongs to another registry. Ask an "
+    "admin to create a new token with 'waypost rotate' or 'waypost allow'."
 )
 
 
 class WritingNode(Protocol):
-    """What a caller needs of the node that he is connected to."""
+    """The parts of a node that a principal uses."""
 
     @property
     def operator_keys(self) -> Sequence[bytes]:
-        """The keys that the tokens of its operators are made with."""
+        """The keys that sign operator tokens."""
         ...
 
     @property
@@ -78,7 +83,7 @@ class WritingNode(Protocol):
 
 
 class Principal:
-    """An identity, as the holder of one token."""
+    """An authenticated identity, together with the token that the client presented."""
 
     __slots__ = (
         "_acts_for",
@@ -94,17 +99,21 @@ class Principal:
     )
 
     def __init__(self, node: WritingNode, sha256: bytes, name: str = ANYONE) -> None:
-        """``sha256`` is the hash of his token; without one he has the identity ``name``."""
+        """Look up the identity by its token hash, or by ``name`` if ``sha256`` is empty."""
         self._node = node
         self.sha256 = sha256
         self._name = name
         self.identity: Identity
         self.protocol = self.address = ""
-        """The protocol and the host that he comes by, for the audit trail."""
+        """The client's protocol and host, which are recorded in the audit log."""
         self.is_limited = False
-        """Whether his grants count.  They do in a mixed registry, so a missing one shows early."""
+        """Whether grants are checked.
+
+        They are also checked in mixed mode, so that a missing grant is noticed before enforcement.
+        """
         self.usage: Usage | None = None
-        """What his requests count against; None if he has no limits."""
+        """The counters that this principal's requests are charged to, or None if it has no limits.
+        """
         self._acts_for: ActFor | None = None
         self._allowed: set[tuple[str, str]] = set()
         self.refresh()
@@ -115,16 +124,16 @@ class Principal:
 
     @property
     def until_ms(self) -> int:
-        """The cluster time at which his token ends; 0 if it never does."""
+        """The cluster time at which the token expires, or 0 if it never expires."""
         return next((p.until_ms for p in self.identity.credentials if p.sha256 == self.sha256), 0)
 
     def may_operate(self, service: ServiceName) -> bool:
-        """Whether he operates a service; the empty name stands for all of them."""
+        """Return True if the principal may operate a service. An empty name means all services."""
         grants = self.identity.grants
         return grants.admin or covers(grants.operate, service)
 
     def refresh(self) -> None:
-        """Look at what he may do now; raises ``Unauthenticated`` if his token has ended."""
+        """Reload the identity's grants, or raise ``Unauthenticated`` if the token is invalid."""
         table = self._node.catalog.identities
         name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
@@ -135,7 +144,7 @@ class Principal:
         self._allowed.clear()
 
     def require(self, commands: Sequence[Command]) -> None:
-        """Raise ``Denied`` unless he may give all of these commands."""
+        """Raise ``Denied`` unless the principal may run all of the commands."""
         if self.is_limited:
             for command in commands:
                 subject = subject_of(command)
@@ -147,7 +156,7 @@ class Principal:
                     self._allowed.add(subject)
 
     def require_request(self, kind: int, what: str, service: ServiceName = "") -> None:
-        """Raise ``Denied`` unless he may send a native request of this kind."""
+        """Raise ``Denied`` unless the principal may send a native request of this kind."""
         if self.is_limited and not may_request(self.identity, kind, service):
             raise denied(self.identity, f"{what} {service!r}" if service else what)
 
@@ -160,7 +169,7 @@ class Principal:
         protocol: str = "",
         is_second: bool = False,
     ) -> None:
-        """Queue a write for him, which he may give.  ``owner`` is told if it is one too many."""
+        """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``."""
         name, usage = self.identity.name, self.usage
         if self._acts_for is None:
             quota = None if usage is None else usage.quota
@@ -177,7 +186,7 @@ class Principal:
                 return
         write = _PrincipalWrite(self, commands, len(part), owner, origin, protocol, is_second)
         if origin is not None:
-            # The log remembers that it refused a first attempt, so the second one needs a name.
+            # Give the retry a different origin, or deduplication would replay the first rejection.
             origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
         self._node.offer(part, whole, write, request_id, origin, protocol)
 
@@ -186,7 +195,10 @@ _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
 
 
 class OperatorPrincipal(Principal):
-    """Who has the secret or came by the socket: he may do everything, whatever the log says."""
+    """An operator, authenticated by the cluster secret or the Unix socket.
+
+    An operator has all permissions, regardless of the identities in the catalog.
+    """
 
     __slots__ = ("_token", "changes_of_secret")
 
@@ -194,9 +206,15 @@ class OperatorPrincipal(Principal):
         self, node: WritingNode, token: str = "", *, protocol: str = "", uid: int = NO_USER
     ) -> None:
         self.changes_of_secret = 0
-        """How many he waits for.  Each ends his token, but he should still hear the answer."""
+        """The number of secret changes that this operator is waiting for.
+
+        A change invalidates the token, but the operator must still receive the response.
+        """
         self._token = token
-        """It ends with the secret that it was made from.  Empty if he needs none."""
+        """The operator token, which is valid as long as the secret that signed it.
+
+        It is empty if no token is required.
+        """
         super().__init__(node, sha256_of(token))
         self.protocol, self.address = protocol, "" if uid == NO_USER else f"uid {uid}"
 
@@ -207,8 +225,8 @@ class OperatorPrincipal(Principal):
         self.identity = _OPERATOR
 
 
-class _PrincipalWrite(msgspec.Struct):  # not gc=False: it refers to the node that holds it
-    """Stands in the log for the owner that the door knows."""
+class _PrincipalWrite(msgspec.Struct):  # No gc=False, because this forms a cycle with the node.
+    """Wraps the owner of a write to release its usage and to retry after an identity change."""
 
     principal: Principal
     commands: list[Command]
@@ -219,7 +237,7 @@ class _PrincipalWrite(msgspec.Struct):  # not gc=False: it refers to the node th
     is_second: bool
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """It was committed, or refused because the identity has changed."""
+        """Pass the outcomes to the owner, or retry once if the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         first = outcomes[0]
@@ -242,17 +260,25 @@ class _PrincipalWrite(msgspec.Struct):  # not gc=False: it refers to the node th
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """It was not committed, or may not have been."""
+        """Release the write's usage and pass the error to the owner."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         self.owner.failed(request_id, error)
 
 
 def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Principal | None:
-    """Find out for whom a request is; None if it is for nobody, and needs no permission.
+    """Return the principal for a token.
 
-    ``is_local`` says that it comes from this machine, and from nobody's proxy.  Raises
-    ``Unauthenticated`` for an unknown token, and where a token is needed.
+    Args:
+        node: The node whose identities are searched.
+        token: The client's token, or an empty string.
+        is_local: Whether the request comes from this machine and not through a proxy.
+
+    Returns:
+        The principal, or None if the request is anonymous and authentication is not enforced.
+
+    Raises:
+        Unauthenticated: The token is unknown, or a required token is missing.
     """
     identities = node.catalog.identities
     if not token:
@@ -268,26 +294,26 @@ def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Pr
 
 
 PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("principal", default=None)
-"""For whom the present task is.  ``NodeRegistry.write`` asks it for permission."""
+"""The principal of the current task. ``NodeRegistry.write`` checks its permissions."""
 PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
-"""The door that the present task's request came by, for the history."""
+"""The protocol of the current task's request, which is recorded in the history."""
 
 
 def require(*commands: Command) -> None:
-    """Raise ``Denied`` unless the caller of this task may give these commands."""
+    """Raise ``Denied`` unless the current principal may run the commands."""
     principal = PRINCIPAL.get()
     if principal is not None:
         principal.require(commands)
 
 
 def require_request(kind: int, what: str, service: ServiceName = "") -> None:
-    """Raise ``Denied`` unless the caller of this task may send a native request of this kind."""
+    """Raise ``Denied`` unless the current principal may send a native request of this kind."""
     principal = PRINCIPAL.get()
     if principal is not None:
         principal.require_request(kind, what, service)
 
 
 def is_allowed(command: Command) -> bool:
-    """Whether the caller of this task may give a command."""
+    """Return True if the current principal may run a command."""
     principal = PRINCIPAL.get()
     return principal is None or not principal.is_limited or may(principal.identity, command)

@@ -1,5 +1,6 @@
-"""What a registry tells people about itself, for the console and the terminal.  It changes nothing.
+"""Read-only diagnostics for the console, the command line and Prometheus.
 
-``past`` answers from the history, and ``overview`` says what is wrong now.  ``agreement`` and
-``consumers`` are what each node notes in memory, and ``node_reports`` gathers that from all nodes.
+``history`` queries past changes, and ``overview`` reports current problems. ``consensus_trace`` and
+``consumers`` record observations in each node's memory, and ``node_reports`` collects them from all
+nodes. ``node_metrics`` builds the metrics.
 """

@@ -1,6 +1,6 @@
-"""What one node has seen of consensus: its roles, its votes, and now and then the way of a write.
+"""Record a node's role changes and votes, and trace a sample of its writes.
 
-It only looks on, so nothing here can change what is agreed.
+The trace only observes the consensus protocol and cannot affect its decisions.
 """
 
 from bisect import bisect_left
@@ -15,29 +15,36 @@ from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
 from waypost._consensus.epochs.step import MemberStatus
 
 SAMPLE_S: Final = 1.0
+"""The minimum interval between traced writes, which keeps tracing cheap under load."""
 SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
+"""The histogram buckets for disk sync time. They range from a fast SSD to a stalled disk."""
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
 
 
 class ConsensusEvent(msgspec.Struct, omit_defaults=True):
-    """Something that a node has done."""
+    """A consensus event on one node."""
 
     time_ms: float
-    """Of the node's monotonic clock; in an answer, Unix time."""
+    """The time on the node's monotonic clock. ``gather_reports`` converts it to Unix time."""
     node: str
     kind: EventKind
-    """It has ``lost`` its leader, ``stands`` for election, ``votes`` for the other, ``leads``,
-    ``follows`` the other, ``waits`` for a leader, or has sent a ``write`` to all members."""
+    """The type of event.
+
+    The node lost its leader (``lost``), became a candidate (``stands``), voted for ``other``
+    (``votes``), became the leader (``leads``), started to follow ``other`` (``follows``), is
+    waiting for a leader (``waits``), or replicated an entry (``write``).
+    """
     round: int
-    """The term of Raft, or the ballot number of Paxos."""
+    """The Raft term or the Paxos ballot number."""
     other: str = ""
     index: int = 0
-    """The entry of a write."""
+    """The log index of a traced write."""
     on_disk_ms: dict[str, float] = {}
-    """How much later the leader knew that each member had it on disk."""
+    """For each member, the time until the leader learned that the entry was on that member's disk.
+    """
     committed_ms: float | None = None
     id: str = ""
-    """The same in every answer."""
+    """An identifier that stays the same across responses."""
 
 
 class ConsensusTrace:
@@ -46,7 +53,7 @@ class ConsensusTrace:
         self.events: deque[ConsensusEvent] = deque(maxlen=60)
         self.writes: deque[ConsensusEvent] = deque(maxlen=60)
         self.following: ConsensusEvent | None = None
-        """The write that is on its way."""
+        """The write that is currently being traced."""
         self.elections = 0
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
         self._led: object = None
@@ -80,7 +87,7 @@ class ConsensusTrace:
                 self._note(status, "votes", nid, vote.ballot.round)
 
     def proposed(self, index: int, status: MemberStatus) -> None:
-        """The leader writes an entry."""
+        """Start tracing an entry that the leader has proposed, if a new sample is due."""
         now_ms = monotonic() * 1000
         if not self.writes or now_ms - self.writes[-1].time_ms > SAMPLE_S * 1000:
             self.following = ConsensusEvent(

@@ -1,6 +1,6 @@
-"""Who watches which service at this node, and how some of them have chosen an instance.
+"""Track which consumers watch each service on this node, and sample their instance choices.
 
-A consumer tells of a call only when it is asked, and it is asked only while somebody looks.
+A consumer reports a call only on request, and samples are requested only while a user views them.
 """
 
 from collections import Counter
@@ -17,14 +17,21 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 
 MISSED_MS: Final = 3_600_000
+"""How long an unwatched service is reported as missing after its last instance expired.
+
+An hour gives an operator time to notice, without listing retired services forever.
+"""
 EMPTIED_MAX: Final = 200
+"""The maximum number of emptied services to track, so that short-lived names cannot fill memory."""
 SAMPLED_CONSUMERS_MAX: Final = 16
+"""The number of consumers sampled per request, which keeps sampling cheap for popular services."""
 SAMPLE_BYTES_MAX: Final = 65_536
+"""The maximum size of one sample. The node stores one per watch, so the size must be bounded."""
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
 
 class Dependency(msgspec.Struct, frozen=True):
-    """So many processes of a consumer watch a service."""
+    """The number of processes of one consumer that watch a service."""
 
     consumer: str
     service: ServiceName
@@ -32,7 +39,7 @@ class Dependency(msgspec.Struct, frozen=True):
 
 
 class SampledCall(msgspec.Struct, frozen=True):
-    """One real pick, as its consumer has told it."""
+    """A load-balancing decision that a consumer has reported."""
 
     consumer: str
     age_ms: int
@@ -40,7 +47,7 @@ class SampledCall(msgspec.Struct, frozen=True):
 
 
 class Consumer:
-    """One watch of a client that says who it is."""
+    """One watch held by a client that has identified itself as a consumer."""
 
     __slots__ = ("is_requested", "name", "request_sample", "sample")
 
@@ -52,7 +59,8 @@ class Consumer:
     def on_sample(self, body: bytes) -> None:
         if len(body) > SAMPLE_BYTES_MAX:
             raise Invalid(
-                f"choice: {len(body)} bytes, at most {SAMPLE_BYTES_MAX}: name fewer candidates",
+                f"The choice has {len(body)} bytes, but the limit is {SAMPLE_BYTES_MAX}. Include "
+                "fewer candidates.",
                 field="choice",
             )
         if self.is_requested:
@@ -63,14 +71,17 @@ class Consumers:
     def __init__(self) -> None:
         self.by_service: dict[ServiceName, dict[Consumer, None]] = {}
         self._emptied: dict[ServiceName, int] = {}
-        """Services that have lost their last instance, and until when that counts unwatched."""
+        """The services that lost their last instance, each with the Unix time in milliseconds until
+        which it is reported even without watchers.
+        """
 
     def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
         if emptied := list(filterfalse(catalog.services.by_name.__contains__, applied.changed)):
             protocols = {
                 service: author.protocol for service, _, author, _ in applied.entry.changes
             }
-            for service in emptied:  # one that was deregistered may simply be retired
+            # A service that was explicitly deregistered may just be retired.
+            for service in emptied:
                 self._emptied.pop(service, None)
                 self._emptied[service] = (
                     0 if protocols[service] else applied.entry.wall_ms + MISSED_MS
@@ -79,7 +90,7 @@ class Consumers:
                 del self._emptied[next(iter(self._emptied))]
 
     def missing(self, catalog: Catalog, wall_ms: int) -> list[ServiceName]:
-        """The services that had instances, and are watched or have just lost the last one."""
+        """Return the services that lost their last instance recently or are still being watched."""
         wanted = (
             name
             for name, until_ms in self._emptied.items()
@@ -102,9 +113,10 @@ class Consumers:
         return [Dependency(*pair, count) for pair, count in counts.items()]
 
     def samples(self, service: ServiceName) -> list[SampledCall]:
-        """Return the last call that some have told of, and ask them for their next.
+        """Return the latest sampled calls to a service, and request new samples.
 
-        One that makes no calls stays asked, so that another one gets its turn.
+        A request to an idle consumer stays pending, so the next call samples other consumers
+        instead.
         """
         consumers = list(self.by_service.get(service, ()))
         for each in [each for each in consumers if not each.is_requested][:SAMPLED_CONSUMERS_MAX]:

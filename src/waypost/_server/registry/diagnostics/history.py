@@ -1,7 +1,7 @@
-"""What has happened to instances, and how a service was at some moment.
+"""Query past changes to instances, and reconstruct a service at an earlier time.
 
-Times are those of the leader's wall clock, which each entry of the log has.  So every member gives
-the same answer.
+Timestamps come from the leader's wall clock and are stored in each log entry, so every member
+returns the same result.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from waypost.errors import Invalid, TooOld
 from waypost.model import ChangeKind, InstanceId, ServiceName
 
 NOW_MS: Final = 1 << 53
-"""Stands for the present, whatever any clock says."""
+"""A sentinel timestamp that means "now", independent of any clock."""
 
 
 async def changes_of(
@@ -28,10 +28,14 @@ async def changes_of(
     shows: Callable[[str], bool],
     shows_author: Callable[[str], bool],
 ) -> PastChanges:
-    """The changes of one revision stay together, so there may be more than ``ask.limit``."""
+    """Return the changes that match a request, newest first.
+
+    The changes of one revision are never split, so the result may exceed ``request.limit``.
+    """
     if not 0 < request.limit <= LIMIT_MAX:
         raise Invalid(
-            f"limit: {request.limit} is outside 1 to {LIMIT_MAX}: ask for the rest with 'before'",
+            f"The limit must be between 1 and {LIMIT_MAX}, but is {request.limit}. Use 'before' "
+            "to fetch more changes.",
             field="limit",
         )
     found: list[PastChange] = []
@@ -56,12 +60,16 @@ async def changes_of(
 
 
 async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:
-    """Undo the changes since then.  Raises ``TooOld`` if some of them are forgotten."""
+    """Reconstruct a service at ``time_ms`` by undoing all later changes.
+
+    Raises:
+        TooOld: The history does not reach back that far.
+    """
     if time_ms >= NOW_MS:
         return PastService(list(catalog.records(service)), [])
     if time_ms < (begins_ms := _begins_ms(catalog.history)):
         begins = datetime.fromtimestamp(begins_ms / 1000, UTC)
-        raise TooOld(f"at: the history begins at {begins:%F %T} UTC: ask for a later time")
+        raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
     records = {record.instance.id: record for record in catalog.records(service)}
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(_rows(catalog.history, service)):
@@ -91,5 +99,5 @@ def _time_ms(entry: EntryChanges) -> int:
 
 
 def _begins_ms(history: History) -> int:
-    """From when on nothing is forgotten."""
+    """Return the time from which the history is complete, or 0 if nothing was discarded."""
     return history.floor and next(map(_time_ms, history.entries()), history.floor_ms)

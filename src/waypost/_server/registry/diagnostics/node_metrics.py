@@ -1,4 +1,4 @@
-"""The metrics of a node, as metric families of Prometheus."""
+"""Build the Prometheus metrics of a node."""
 
 import os
 import time
@@ -17,11 +17,14 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.status import status_of
 
 SERVICES_MAX: Final = 500
-"""So many services have series of their own, the worst first."""
+"""The maximum number of services with their own time series, which bounds label cardinality.
+
+The least healthy services are included first.
+"""
 
 
 def metrics_of(node: Node) -> list[Metric]:
-    """Every metric of a node, including those of its log."""
+    """Return the node, consensus and process metrics."""
     status = status_of(node, names_clients=False)
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
     catalog = node.catalog
@@ -32,47 +35,68 @@ def metrics_of(node: Node) -> list[Metric]:
     return [
         *_consensus_metrics(node),
         *_of_process(),
-        _counter("leases_expired_total", "Sessions that this node has ended.", node.leases_expired),
-        _gauge("revision", "Log index of the state served.", status.revision),
+        _counter(
+            "leases_expired_total", "Sessions that this node has expired.", node.leases_expired
+        ),
+        _gauge("revision", "Log index of the last applied entry.", status.revision),
         _gauge("services", "Services with at least one instance.", status.services),
-        _gauge("instances", "Instances registered.", status.instances),
+        _gauge("instances", "Registered instances.", status.instances),
         _gauge(
-            "suspects", "Instances that wait for the eviction guard.", catalog.services.orphan_count
+            "suspects",
+            "Instances whose removal is delayed by the eviction guard.",
+            catalog.services.orphan_count,
         ),
         _gauge("sessions", "Sessions that this node owns.", status.sessions),
-        _gauge("connections", "Native connections open.", status.connections),
-        _gauge("watchers", "Watches open, over all doors.", status.watchers),
-        _gauge("keys", "Keys that are set.", len(catalog.keys)),
-        _gauge("keys_bytes", "What they take, of what --keys-max allows.", catalog.keys.size),
-        _gauge("holders", "Holders of keys that are open.", len(catalog.lock_sessions)),
-        _gauge("tokens_ending", "Identities whose last token ends within 7 days.", ending),
-        _gauge("writable", "1 while writes are taken.", float(status.writable)),
+        _gauge("connections", "Open native connections.", status.connections),
+        _gauge("watchers", "Open watches across all APIs.", status.watchers),
+        _gauge("keys", "Keys in the key-value store.", len(catalog.keys)),
+        _gauge(
+            "keys_bytes",
+            "Size of the key-value store in bytes, as limited by --keys-max.",
+            catalog.keys.size,
+        ),
+        _gauge("holders", "Open lock sessions.", len(catalog.lock_sessions)),
+        _gauge("tokens_ending", "Identities whose last token expires within 7 days.", ending),
+        _gauge("writable", "1 if this node accepts writes, otherwise 0.", float(status.writable)),
         _gauge(
             "hears_majority",
-            "0 while this node hears no majority of the members.",
+            "1 if this node is in contact with a quorum, otherwise 0.",
             float(not node.is_cut_off),
         ),
-        _gauge("is_leader", "1 while this node leads.", float(status.role == "leader")),
+        _gauge(
+            "is_leader",
+            "1 if this node is the leader, otherwise 0.",
+            float(status.role == "leader"),
+        ),
         _gauge(
             "waiting_commands",
-            "Commands offered and not yet answered.",
+            "Commands that are queued but not yet completed.",
             node.replica.waiting_commands,
         ),
-        _counter("commands_total", "Commands applied.", node.commands_applied),
-        _counter("log_syncs_total", "Times the log was made durable.", syncs),
-        _counter("log_sync_seconds_total", "Seconds that this took in total.", sync_s),
-        _counter("stalls_total", "Times the event loop was stalled.", node.ticker.stalls),
+        _counter("commands_total", "Commands applied to the catalog.", node.commands_applied),
+        _counter("log_syncs_total", "Number of times the log was synced to disk.", syncs),
+        _counter(
+            "log_sync_seconds_total",
+            "Total time spent syncing the log to disk, in seconds.",
+            sync_s,
+        ),
+        _counter("stalls_total", "Number of times the event loop stalled.", node.ticker.stalls),
         _counter(
             "watch_coalesced_total",
-            "Times a slow watcher got the latest state instead of each change.",
+            "Number of times a slow watcher received the latest state instead of each change.",
             node.observers.watches.coalesced,
         ),
-        Metric("waypost_shed_total", "counter", "Requests refused under load.", shed),
-        _gauge("files_max", "Files that this process may have open.", node.files.max),
+        Metric(
+            "waypost_shed_total",
+            "counter",
+            "Requests rejected because the node was overloaded.",
+            shed,
+        ),
+        _gauge("files_max", "Maximum number of open file descriptors.", node.files.max),
         Metric(
             "waypost_connections_refused_total",
             "counter",
-            "Connections refused because no files were left for clients.",
+            "Connections rejected because no file descriptors were available for clients.",
             [({"protocol": protocol}, float(n)) for protocol, n in node.files.refused.items()],
         ),
     ]
@@ -87,9 +111,23 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
     ]
     pickable = [({"service": each.service}, float(each.pickable)) for each in some]
     return [
-        Metric("waypost_service_instances", "gauge", "Instances by their health.", by_health),
-        Metric("waypost_service_pickable", "gauge", "Instances that consumers may pick.", pickable),
-        _gauge("services_unlisted", "Services without these series.", len(worst_first) - len(some)),
+        Metric(
+            "waypost_service_instances",
+            "gauge",
+            "Instances of a service, by health state.",
+            by_health,
+        ),
+        Metric(
+            "waypost_service_pickable",
+            "gauge",
+            "Instances of a service that consumers may pick.",
+            pickable,
+        ),
+        _gauge(
+            "services_unlisted",
+            "Services omitted from the per-service metrics.",
+            len(worst_first) - len(some),
+        ),
     ]
 
 
@@ -106,36 +144,50 @@ def _consensus_metrics(node: Node) -> list[Metric]:
     syncs.append(({}, node.engine.syncs[1] if any(trace.syncs) else 0))
     build = {"version": __version__, "build": speedups.BUILD, "engine": status.epoch.engine}
     return [
-        Metric("waypost_build_info", "gauge", "What this node runs.", [(build, 1)]),
-        _gauge("members", "Members that vote.", count),
+        Metric(
+            "waypost_build_info", "gauge", "Version, build and engine of this node.", [(build, 1)]
+        ),
+        _gauge("members", "Voting members of the cluster.", count),
         _gauge(
             "members_up",
-            "Those that this node hears.",
+            "Voting members that this node can reach.",
             count - sum(each.role == "away" for each in voters),
         ),
         _gauge(
             "quorum",
-            "Members that a write needs.",
+            "Members required to commit a write.",
             0 if status.epoch.engine == "etcd" else count // 2 + 1,
         ),
-        _gauge("has_leader", "1 while this node knows a leader.", float(bool(node.leader))),
+        _gauge(
+            "has_leader",
+            "1 if this node knows the current leader, otherwise 0.",
+            float(bool(node.leader)),
+        ),
         _gauge(
             "has_disk_space",
-            "0 while the disk is full or failing.",
+            "0 if the disk is full or failing, otherwise 1.",
             float(node.engine.status.writable or status.epoch.engine == "etcd"),
         ),
-        _counter("elections_total", "Times that this node got a new leader.", trace.elections),
+        _counter("elections_total", "Leader changes seen by this node.", trace.elections),
         Metric(
-            "waypost_peer_lag_entries", "gauge", "Committed entries that a follower lacks.", lags
+            "waypost_peer_lag_entries",
+            "gauge",
+            "Committed entries that a follower has not yet stored.",
+            lags,
         ),
-        Metric("waypost_disk_sync_seconds", "histogram", "Time to make the log durable.", syncs),
+        Metric(
+            "waypost_disk_sync_seconds",
+            "histogram",
+            "Duration of log syncs to disk, in seconds.",
+            syncs,
+        ),
     ]
 
 
 def _of_process() -> list[Metric]:
-    """By the names that all of Prometheus' client libraries use."""
+    """Return the process metrics, under the standard names of the Prometheus client libraries."""
     found = {"cpu_seconds_total": time.process_time()}
-    with suppress(OSError):  # only Linux tells these
+    with suppress(OSError):  # These values are only available on Linux.
         found["max_fds"] = os.sysconf("SC_OPEN_MAX")
         found["open_fds"] = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
         pages = int(Path("/proc/self/statm").read_text().split()[1])
@@ -144,7 +196,7 @@ def _of_process() -> list[Metric]:
         Metric(
             f"process_{name}",
             "counter" if "total" in name else "gauge",
-            "Of this process.",
+            "Standard resource usage metric of this process.",
             [({}, value)],
         )
         for name, value in found.items()

@@ -1,4 +1,4 @@
-"""Asks all nodes what only each of them knows.  It needs no leader, so it works in an outage."""
+"""Collect diagnostic reports from all nodes. This needs no leader, so it works during an outage."""
 
 import asyncio
 from contextlib import suppress
@@ -13,7 +13,9 @@ from waypost._server.registry.node import Node
 from waypost.errors import WaypostError
 
 REPORT: Final = "report on itself"
+"""The name of the peer call that returns a ``NodeReport``."""
 WAIT_S: Final = 0.3
+"""The timeout for a peer's report. The console refreshes every second, so it must be shorter."""
 Topic = Literal["state", "agreement", "dependencies", "calls"]
 
 
@@ -26,7 +28,7 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     committed: int
     clock_ms: float
     missing: list[str] = []
-    """See ``Consumers.missing``."""
+    """The services that have lost all instances (see ``Consumers.missing``)."""
     events: list[ConsensusEvent] = []
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []
@@ -66,7 +68,10 @@ async def handle_peer_call(node: Node, _: int, body: bytes) -> bytes:
 
 
 async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[NodeReport]:
-    """The reports of all nodes that answer in time.  Their events get this node's Unix time."""
+    """Return the reports of all nodes that respond in time.
+
+    Event timestamps are converted to Unix time on this node's clock.
+    """
     peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
 
     async def fetch_report(name: str) -> NodeReport | None:
@@ -78,7 +83,7 @@ async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[No
                 async with asyncio.timeout(WAIT_S):
                     body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, service)))
                 report = msgspec.msgpack.decode(body, type=NodeReport)
-            # As in NTP, the other clock is taken to have been read halfway.
+            # As in NTP, assume that the peer read its clock halfway through the round trip.
             shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
             report.events = [
                 msgspec.structs.replace(

@@ -1,4 +1,4 @@
-"""The questions of people, each answered with no more than its caller may see."""
+"""Serve diagnostic queries, filtered by the grants of the current principal."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -26,24 +26,25 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Query, Revision
 
 _SILENT_MS: Final = 1_000
+"""A member is shown as away after this long without contact, which is many missed heartbeats."""
 
 
 class ConsensusReport(msgspec.Struct, frozen=True):
-    """The latest elections, and a sample of the latest writes, in order of time."""
+    """Recent elections and sampled writes, in chronological order."""
 
     members: list[MemberHealth]
     events: list[ConsensusEvent]
 
 
 class Graph(msgspec.Struct, frozen=True):
-    """Who watches whom."""
+    """The dependency graph of consumers and the services that they watch."""
 
     dependencies: list[Dependency]
     services: list[ServiceHealth]
 
 
 class SampledCalls(msgspec.Struct, frozen=True):
-    """Picks of consumers.  Asking for them makes the consumers tell of their next ones."""
+    """Sampled load-balancing decisions. Each request also triggers the next round of samples."""
 
     calls: list[SampledCall]
 
@@ -55,11 +56,14 @@ def _may_operate(service: str) -> bool:
 
 class Diagnostics:
     def __init__(self, node: Node, visible: Callable[[], ReadView]) -> None:
-        """``visible`` returns the view of the current task's principal."""
+        """Create the diagnostics. ``visible`` returns the view of the current task's principal."""
         self._node = node
         self._visible = visible
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
-        """The latest filter.  A page asks with the same one every second."""
+        """The most recent query and its result per service.
+
+        The console repeats a query every second.
+        """
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         self._require(request.service)
@@ -75,12 +79,16 @@ class Diagnostics:
     def _require(self, service: str) -> None:
         self._node.admit("list")
         if service:
-            require_request(wire.RESOLVE, "see the history of", service)
+            require_request(wire.RESOLVE, "view the history of", service)
 
     async def overview(
         self, status: wire.NodeStatus, limit: int, name: str = "", query: Query | None = None
     ) -> Overview:
-        """A service counts if it has ``name`` in its own, and an instance that meets ``query``."""
+        """Return the health of the cluster and its ``limit`` least healthy services.
+
+        Only services whose name contains ``name`` and that have an instance matching ``query`` are
+        included.
+        """
         reports = await gather_reports(self._node, "state")
         missing = {each for report in reports for each in report.missing}
         services = await self.worst_first(missing, name, query) if limit else []
@@ -152,7 +160,7 @@ class Diagnostics:
         return members
 
     async def consensus(self) -> ConsensusReport:
-        require_request(wire.CLUSTER, "see how the members agree")
+        require_request(wire.CLUSTER, "view consensus events")
         reports = await gather_reports(self._node, "agreement")
         events = [event for report in reports for event in report.events]
         return ConsensusReport(
@@ -160,7 +168,7 @@ class Diagnostics:
         )
 
     async def graph(self) -> Graph:
-        """Like who has changed a service, who watches it is for those who may operate it."""
+        """Return the dependency graph of the services that the principal may operate."""
         counts, shows = Counter[tuple[str, str]](), self._visible().catalog.shows
         for report in await gather_reports(self._node, "dependencies"):
             for each in report.dependencies:
@@ -176,7 +184,7 @@ class Diagnostics:
 
     async def calls(self, service: str) -> SampledCalls:
         if not _may_operate(service):
-            require_request(wire.CLUSTER, "see the calls of", service)
+            require_request(wire.CLUSTER, "view the calls to", service)
         reports, shows = (
             await gather_reports(self._node, "calls", service),
             self._visible().catalog.shows,

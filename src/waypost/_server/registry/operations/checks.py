@@ -1,7 +1,8 @@
-"""The verbs for health checks and nodes, which ``NodeRegistry`` offers to every door.
+"""Operations on health checks and catalog nodes, which ``NodeRegistry`` exposes to all APIs.
 
-Limits are checked here, too, for doors that do not check them.  ``on_checks`` reports every change
-of a check, even if only its output changed.  A watch reports only what that changed of an instance.
+Commands are validated here as well, because some APIs do not validate them. ``ReadView.on_checks``
+reports every change to a check, even a change of its output alone. A watch reports only the
+resulting changes to instances.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -50,10 +51,10 @@ class CheckOperations:
     def checks_from(
         self, client: str, checks: Iterable[Check], principal: Principal | None = None
     ) -> tuple[Check, ...]:
-        """Record in checks that a client at this address defined them.
+        """Return copies of the checks that record the client address they were registered from.
 
-        Every door calls this, because a client could write anything there.  ``client`` is empty
-        if it sent them on behalf of somebody else.
+        Every API must call this, because a client could otherwise forge ``registered_from``.
+        ``client`` is empty if the request came through a proxy.
         """
         principal = principal or PRINCIPAL.get()
         is_trusted = principal is not None and principal.may_operate("")
@@ -73,9 +74,10 @@ class CheckOperations:
         status: CheckStatus | Literal[""] = "",
         output: str = "",
     ) -> Revision:
-        """Add or replace a check of an instance or, if both names are empty, of a node.
+        """Add or replace a check on an instance, or on ``node`` if the service and id are empty.
 
-        Without a status, a known check keeps its own and a new one is critical.
+        If no status is given, an existing check keeps its status and a new check starts as
+        critical.
         """
         return await self._one(
             PutCheck(service, instance_id, node, check, status, cut_output(output))
@@ -84,7 +86,7 @@ class CheckOperations:
     async def drop_check(
         self, service: ServiceName, instance_id: InstanceId, check_id: str
     ) -> Revision:
-        """Remove a check of an instance."""
+        """Remove a check from an instance."""
         return await self._one(DropCheck(service, instance_id, "", check_id))
 
     async def report_check(
@@ -99,7 +101,7 @@ class CheckOperations:
     ) -> Revision:
         """Report the result of a check.
 
-        A TTL check whose report says nothing new is renewed without an entry in the log.
+        If the status and output of a TTL check are unchanged, it is renewed without a log entry.
         """
         output = cut_output(output)
         command = ReportCheck(service, instance_id, node, check_id, status, output)
@@ -122,7 +124,7 @@ class CheckOperations:
         return await self._one(PutNode(entry))
 
     async def drop_node(self, node: NodeName) -> Revision:
-        """Remove a node and its checks; the instances on it stay."""
+        """Remove a node and its checks. The node's instances stay registered."""
         return await self._one(DropNode(node))
 
     async def _one(self, command: CheckCommand) -> Revision:
@@ -133,9 +135,9 @@ class CheckOperations:
 
 
 def validate_check_command(command: CheckCommand, scripts_on: NodeName = "") -> None:
-    """Raise ``Invalid`` if anything in a command about a check or a node exceeds its limits.
+    """Raise ``Invalid`` if a check or node command exceeds a limit.
 
-    A script is refused unless it is to run on the node ``scripts_on``.
+    Script checks are accepted only if they run on the node ``scripts_on``.
     """
     match command:
         case PutCheck():

@@ -1,6 +1,7 @@
-"""The verbs of an admin: who may do what, and how far the registry is secured.
+"""Admin operations on identities, grants and the registry's security mode.
 
-While the registry is open and has no admin, everybody is one: that is how the first is made.
+While an open registry has no admin, any client may call these operations. This is how the first
+admin is created.
 """
 
 from collections.abc import Iterator
@@ -35,23 +36,27 @@ from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Denied, Invalid, Rejected
 
 INVITE_MS: Final = 3_600_000
+"""The lifetime of an invite.
+
+An hour is enough to set up a machine, and a leaked invite soon becomes useless.
+"""
 
 
 class IdentityOperations:
-    """Who may do what, as one node offers it to its doors."""
+    """The identity and security operations that a node exposes to its APIs."""
 
     def __init__(self, node: Node, write: Write) -> None:
         self._node = node
         self._write = write
 
     async def handle(self, request: AccessRequest) -> AccessState:
-        """Do what is asked, and tell how it is then."""
+        """Perform an access operation and return the resulting state."""
         self._require_admin()
         node, principal = self._node, PRINCIPAL.get()
         await node.barrier()
         if principal is not None:
             principal.refresh()
-        self._require_admin()  # this node may have been behind
+        self._require_admin()  # Check again, because the first check may have used stale data.
         outcome, sent_to = 0, list[str]()
         match request.operation:
             case "list":
@@ -87,17 +92,18 @@ class IdentityOperations:
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
-        """Whole lines of the audit trail of this node, from so long ago on."""
+        """Return the last ``ago_ms`` of the audit log, or the access log if ``of_this_node``."""
         self._require_admin()
         trail = self._node.audit_trail
         if trail is None:
             raise Rejected(
-                f"{self._node.name} has no data directory, and so no audit trail: ask another node"
+                f"Node {self._node.name} has no audit log because it has no data directory. Use "
+                "another node."
             )
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
         return trail.access_log(since) if of_this_node else trail.lines(since)
 
-    # From open to enforced, and back
+    # Changing the security mode
 
     async def _secure(self, request: AccessRequest) -> list[str]:
         security = self._security()
@@ -112,8 +118,8 @@ class IdentityOperations:
                 _refuse_lockout(await node.peers.security.unsecured_clients(""))
             if not node.fingerprint or node.catalog.trust.is_reopened:
                 raise Rejected(
-                    "its nodes still believe anybody who says that he is a node: run 'waypost "
-                    "secure' first"
+                    "The nodes of this registry do not authenticate each other yet. Run 'waypost "
+                    "secure' first."
                 )
         if not request.anyway and node.engine.status.engine == "etcd":
             await node.engine.require_private_log()
@@ -124,22 +130,22 @@ class IdentityOperations:
         if not node.fingerprint:
             await self._commit(SetAccess(False))
             return
-        _require_operator("make a registry less secure")
+        _require_operator("lower the security mode")
         if node.catalog.mode == "enforced":
             await self._commit(SetAccess(False), Secure(node.fingerprint))
         else:
             await self._commit(Reopen())
 
-    # The secret of the cluster
+    # The cluster secret
 
     async def _change_trust(self, request: AccessRequest) -> list[str]:
         security = self._security()
         if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
             raise Rejected(
-                "secret: the nodes of this registry need none: run 'waypost secure' first"
+                "This registry does not use a cluster secret. Run 'waypost secure' first."
             )
-        if self._node.catalog.mode == "open":  # where anybody can make himself an admin
-            _require_operator("hand out the secret of an open registry")
+        if self._node.catalog.mode == "open":  # In open mode, any client can make itself an admin.
+            _require_operator("share the secret of an open registry")
         if request.operation == "rotate-secret":
             return await security.rotate(request.secret, request.without, request.learners)
         if request.operation == "invite":
@@ -151,8 +157,8 @@ class IdentityOperations:
     def _security(self) -> PeerSecurity:
         if self._node.peers is None:
             raise Rejected(
-                "this node has no data directory, so it cannot keep a secret or hand one on: start "
-                "it with --data-dir, or with --secret-file"
+                "This node has no data directory, so it cannot store or share a secret. Start it "
+                "with --data-dir or --secret-file."
             )
         return self._node.peers.security
 
@@ -166,8 +172,8 @@ class IdentityOperations:
             return
         if catalog.identities.has_admin or catalog.mode != "open":
             raise Denied(
-                "identities: only an admin may see and change who may do what: use the token of "
-                "one, --secret-file FILE, or --data-dir DIR on the machine of a node"
+                "Only an admin may view or change identities. Use an admin token, --secret-file "
+                "FILE, or --data-dir DIR on a node's machine."
             )
 
     def _view(self, identity: Identity, left_ms: int) -> IdentityView:
@@ -180,26 +186,29 @@ class IdentityOperations:
 def _require_operator(what: str) -> None:
     if not isinstance(PRINCIPAL.get(), OperatorPrincipal):
         raise Denied(
-            f"no token may {what}: use --secret-file FILE, or --data-dir DIR on the machine of a "
-            "node"
+            f"A token is not sufficient to {what}. Use --secret-file FILE, or --data-dir DIR on a "
+            "node's machine."
         )
 
 
 def _refuse_lockout(clients: list[str]) -> None:
     if clients:
         raise Rejected(
-            f"this would lock clients out: {'; '.join(clients)}: give them their lines first, or "
-            "say --anyway"
+            f"This change would lock out clients: {'; '.join(clients)}. Give them connection "
+            "strings first, or pass --anyway."
         )
 
 
 def _ends_implied(request: AccessRequest) -> bool:
-    """Whether it ends an identity that would be there again if it was only forgotten."""
+    """Return True if the request revokes a built-in identity.
+
+    Deleting a built-in identity would restore its default grants, so it must be emptied instead.
+    """
     return request.operation == "revoke" and request.name in IMPLIED
 
 
 def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
-    """The command that does what is asked for; raises ``Invalid``."""
+    """Validate an allow, rotate or revoke request and convert it to a command."""
     validate_identity_name(request.name)
     if _ends_implied(request):
         return PutIdentity(request.name, Grants(), b"", replaces=True)
@@ -207,18 +216,18 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
         return RevokeIdentity(request.name, has_operators)
     if len(request.sha256) not in (0, 32) or (request.name in WITHOUT_TOKEN and request.sha256):
         raise Invalid(
-            f"sha256: {len(request.sha256)} bytes: send the SHA-256 of the token, and none for "
-            f"{' and '.join(map(repr, WITHOUT_TOKEN))}",
+            f"The sha256 field has {len(request.sha256)} bytes. Send the SHA-256 hash of the "
+            f"token, or leave the field empty for {' and '.join(map(repr, WITHOUT_TOKEN))}.",
             field="sha256",
         )
     if request.ms < 0:
-        raise Invalid("ms: a token cannot end in the past", field="ms")
+        raise Invalid("The token lifetime must not be negative.", field="ms")
     if request.operation == "rotate":
         if not request.sha256:
-            raise Invalid("sha256: a new token is needed", field="sha256")
+            raise Invalid("A rotation requires the SHA-256 hash of the new token.", field="sha256")
         return AddCredential(request.name, request.sha256, request.ms)
     if request.name in WITHOUT_TOKEN and request.grants.admin:
-        raise Invalid("admin: whoever has no token cannot be one", field="admin")
+        raise Invalid("An identity without a token cannot be an admin.", field="admin")
     return PutIdentity(
         request.name, validate_grants(request.grants), request.sha256, request.ms, request.replaces
     )

@@ -1,10 +1,13 @@
-"""Keeps an older copy of an instance from changing a newer one.
+"""Prevent an old process from modifying an instance that a newer process has taken over.
 
-The log begins a new incarnation when another session registers an id.  Two cases need more.  An
-instance that is registered over HTTP has a lease that belongs to its id, so two copies share it.
-And an instance that names no checks keeps those it has, so the registry would go on probing the
-older copy.  A registration from another address is therefore taken for another process.  What
-follows from that is written into the command, so nodes of every version apply it alike.
+The catalog starts a new incarnation when a different session registers an existing id. That rule
+misses two cases:
+
+- The lease of an instance registered over HTTP is tied to its id, so both processes share it.
+- A registration without checks keeps the existing checks, which would still probe the old process.
+
+A registration from a different address is therefore treated as a new process. The decision is
+written into the command, so nodes of all versions apply it identically.
 """
 
 import msgspec
@@ -21,7 +24,7 @@ from waypost.model import InstanceId, ServiceName
 def validate_incarnation(
     catalog: CatalogReader, service: ServiceName, instance_id: InstanceId, incarnation: int
 ) -> None:
-    """Raise ``Superseded`` if a newer incarnation has this id; 0 stands for any incarnation."""
+    """Raise ``Superseded`` if the instance has a newer incarnation. 0 matches any incarnation."""
     record = (catalog.service(service) or {}).get(instance_id)
     if record is not None and 0 < incarnation < record.instance.incarnation:
         unwrap(superseded(instance_id, incarnation, record.instance.incarnation))
@@ -30,7 +33,7 @@ def validate_incarnation(
 def with_new_incarnation(
     catalog: Catalog, command: Register | RegisterChecked
 ) -> Register | RegisterChecked:
-    """Give a registration from another address a new incarnation, without the older checks."""
+    """Assign a new incarnation and drop the old checks if the instance's address has changed."""
     register = command if isinstance(command, Register) else command.register
     given = register.instance
     service = None if given.incarnation else catalog.services.by_name.get(given.service)
@@ -38,7 +41,7 @@ def with_new_incarnation(
     if row is None or has_address_of(row, given):
         return command
     newest = max(catalog.serial, catalog.revision)
-    # A client may have claimed the highest number.  Then only the session separates incarnations.
+    # If a client has claimed the highest number, only the session distinguishes incarnations.
     if register.session == unpack(row).session and newest < INCARNATION_MAX:
         given = msgspec.structs.replace(given, incarnation=newest + 1)
         register = msgspec.structs.replace(register, instance=given)

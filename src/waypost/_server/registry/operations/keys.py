@@ -1,11 +1,10 @@
-"""The verbs for keys, lock sessions, transactions and events; ``verbs`` has those for services.
+"""Operations on keys, lock sessions, transactions and events.
 
-The limit for the size of all keys is checked here, against what this node has applied.  Writes that
-are on their way may exceed it by as much as admission lets through.
+The size limit of the key-value store is checked against the state that this node has applied.
+In-flight writes can exceed the limit, but only by the amount that admission control allows.
 
-The lease of a lock session is a session of the registry without a connection.  The node at which it
-was opened watches over it.  Other nodes pass renewals on to that node, and take the session over if
-that node is lost.
+The lease of a lock session is a registry session without a connection, tracked by the node that
+opened it. Other nodes forward renewals to that node, and take over the session if it is lost.
 """
 
 import secrets
@@ -56,20 +55,25 @@ from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, U
 from waypost.model import Attachment, Revision, validate_instance
 
 PAYLOAD_BYTES_MAX: Final = 512
-"""Limit for the payload of an event."""
+"""The maximum size of an event payload. It matches Consul's default limit for user events."""
 _EVENT_TEXT_CHARS_MAX: Final = 512
+"""The maximum length of an event's name and filters, because events are kept in memory."""
 _LOCK_SESSION_CHARS_MAX: Final = 2_048
+"""The maximum combined length of a lock session's name, node and check ids.
+
+Lock sessions are part of every snapshot, so their size must be bounded.
+"""
 
 
 class Full(Rejected):
-    """The keys take as much space as they may."""
+    """The key-value store has reached its size limit."""
 
 
 class KeyOperations:
-    """The verbs for keys as one node offers them to its doors."""
+    """The key-value operations that a node exposes to its APIs."""
 
     def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
-        """``visible`` returns the view of the current task's principal."""
+        """Create the operations. ``visible`` returns the view of the current task's principal."""
         self._node = node
         self._visible = visible
         self._write = write
@@ -77,17 +81,17 @@ class KeyOperations:
     # Keys
 
     async def put(self, command: PutKey) -> tuple[Revision, bool]:
-        """Set a key; False if a condition did not hold."""
+        """Set a key. Return the revision and whether the command's conditions were met."""
         self._validate_put(command)
         return await self._done(command)
 
     async def drop(self, command: DropKey) -> tuple[Revision, bool]:
-        """Remove a key, or all keys with a prefix; False if a condition did not hold."""
+        """Delete a key or prefix. Return the revision and whether the conditions were met."""
         _validate_key(command.key, may_be_empty=command.is_prefix)
         return await self._done(command)
 
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
-        """Do all of the operations or none; if all of them only read, this node answers."""
+        """Run the operations atomically. Read-only transactions are served from local state."""
         _validate_operations(operations)
         require(Transact(operations))
         for operation in operations:
@@ -102,10 +106,10 @@ class KeyOperations:
         if isinstance(outcome, bytes):
             return done.revision, decode_transacted(outcome)
         unwrap(outcome)
-        raise AssertionError("a transaction yields what came of it")
+        raise AssertionError("a transaction must return an encoded result or a rejection")
 
     def rehearse(self, operations: list[Operation]) -> Transacted:
-        """Return what a transaction would do in this node's state, without doing it."""
+        """Return the result of a transaction on this node's state, without committing it."""
         _validate_operations(operations)
         require(Transact(operations))
         return rehearse(self._node.catalog, operations)
@@ -113,12 +117,12 @@ class KeyOperations:
     # Lock sessions
 
     async def open(self, request: OpenLockSession) -> tuple[Revision, str]:
-        """Open a lock session as ``asked`` says, and return its new id."""
+        """Open a lock session, and return the revision and the new session's id."""
         texts = (request.name, request.node, *request.node_checks, *request.service_checks)
         if sum(map(len, texts)) > _LOCK_SESSION_CHARS_MAX:
             raise Invalid(
-                f"holder: its name, node and checks have {sum(map(len, texts))} characters, at "
-                f"most {_LOCK_SESSION_CHARS_MAX} are kept: name fewer checks",
+                f"The lock session's name, node and checks have {sum(map(len, texts))} characters "
+                f"in total, but the limit is {_LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
                 field="holder",
             )
         lock_session_id = _new_lock_session_id()
@@ -143,7 +147,7 @@ class KeyOperations:
             )
         )
         done = await self._write(commands)
-        if lease_ms:  # this session exists even if the lock session was refused; then it expires
+        if lease_ms:  # Track the lease even if the lock session was rejected, so that it expires.
             node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
             )
@@ -151,17 +155,17 @@ class KeyOperations:
         return done.revision, lock_session_id
 
     async def close(self, lock_session_id: str) -> Revision:
-        """End a lock session, if it is open."""
+        """Close a lock session if it is open."""
         done = await self._write([CloseLockSession(lock_session_id)])
         self._node.sessions.ended(session_of(lock_session_id))
         return done.revision
 
     async def renew(self, lock_session_id: str) -> LockSession:
-        """Give a lock session a full lease from now on, or raise ``UnknownLockSession``."""
+        """Renew the lease of a lock session, or raise ``UnknownLockSession``."""
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
         lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
-        if lock_session is None:  # it may have just been opened at another node
+        if lock_session is None:  # The session may have just been opened on another node.
             await self._node.barrier()
             lock_session = self._open_one(lock_session_id)
         if lock_session.ttl_ms:
@@ -177,19 +181,20 @@ class KeyOperations:
         session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
         if session is None:
             return
-        if session.ttl_ms == lease_ms:  # an older version gave shorter leases
+        # Older versions granted shorter leases, which are replaced below.
+        if session.ttl_ms == lease_ms:
             if held is not None:
                 return
             if session.node != node.name and node.peers is not None:
                 try:
                     await node.peers.call_owner(session.node, session_id)
                 except (Unavailable, UnknownSession):
-                    pass  # that node is lost or is ending the session: own it here
+                    pass  # The owner is unreachable or is expiring the session, so take it over.
                 else:
                     return
         done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
         if self._visible().catalog.lock_sessions.find(lock_session.id) is None:
-            await self._write([Detach(session_id)])  # the lock session had ended
+            await self._write([Detach(session_id)])  # The lock session closed in the meantime.
             return
         node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
 
@@ -205,18 +210,21 @@ class KeyOperations:
         """Publish an event."""
         if len(event.payload) > PAYLOAD_BYTES_MAX:
             raise Invalid(
-                f"payload: {len(event.payload)} bytes, at most {PAYLOAD_BYTES_MAX} are allowed: "
-                "send a reference to the data instead",
+                f"The payload has {len(event.payload)} bytes, but the limit is "
+                f"{PAYLOAD_BYTES_MAX}. Send a reference to the data instead.",
                 field="payload",
             )
         for name in ("name", "node", "service", "tag"):
             if len(getattr(event, name)) > _EVENT_TEXT_CHARS_MAX:
-                raise Invalid(f"{name}: longer than {_EVENT_TEXT_CHARS_MAX} characters", field=name)
+                raise Invalid(
+                    f"The event's {name} must not exceed {_EVENT_TEXT_CHARS_MAX} characters.",
+                    field=name,
+                )
         done = await self._write([event])
         unwrap(done.outcomes[0])
         return done.revision
 
-    # Shared parts
+    # Helpers
 
     async def _done(self, command: PutKey | DropKey) -> tuple[Revision, bool]:
         done = await self._write([command])
@@ -226,14 +234,14 @@ class KeyOperations:
         _validate_key(command.key)
         if len(command.value) > VALUE_BYTES_MAX:
             raise Invalid(
-                f"value: {len(command.value)} bytes, at most {VALUE_BYTES_MAX} are kept under a "
-                "key: use several keys",
+                f"The value has {len(command.value)} bytes, but the limit is {VALUE_BYTES_MAX}. "
+                "Split it across several keys.",
                 field="value",
             )
         self._require_room([command])
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
-        """Refuse writes that need more space than is left; replacing a value is always possible."""
+        """Raise ``Full`` if the writes would grow the store beyond its size limit."""
         limit, keys = self._node.settings.keys_bytes_max, self._visible().catalog.keys
         size, grows = self._node.catalog.keys.size, 0
         for put in puts:
@@ -244,13 +252,13 @@ class KeyOperations:
                 grows += len(put.value) - len(before.value)
         if grows > 0 and size + grows > limit:
             raise Full(
-                f"keys: they take {size >> 10} KiB, and may take {limit >> 10}: remove some, "
-                "or start every node with a larger --keys-max"
+                f"The key-value store is full ({size >> 10} of {limit >> 10} KiB used). Delete "
+                "some keys, or restart every node with a larger --keys-max."
             )
 
 
 def _new_lock_session_id() -> str:
-    """Draw an id, which only the caller of this task can use if he has an identity."""
+    """Generate a random lock session id, bound to the current principal if there is one."""
     principal = PRINCIPAL.get()
     if principal is None:
         return str(uuid.uuid4())
@@ -261,8 +269,8 @@ def _validate_operations(operations: list[Operation]) -> None:
     """Raise ``Invalid`` if there are too many operations or one exceeds its limits."""
     if len(operations) > OPERATIONS_MAX:
         raise Invalid(
-            f"operations: {len(operations)}, at most {OPERATIONS_MAX} are done at once: send "
-            "several transactions",
+            f"The transaction has {len(operations)} operations, but the limit is "
+            f"{OPERATIONS_MAX}. Split it into several transactions.",
             field="operations",
         )
     for operation in operations:
@@ -270,7 +278,7 @@ def _validate_operations(operations: list[Operation]) -> None:
 
 
 def _validate_operation(operation: Operation) -> None:
-    """Raise ``Invalid`` if the operation exceeds its limits, apart from the size of a value."""
+    """Raise ``Invalid`` if an operation exceeds a limit. Value sizes are checked separately."""
     match operation:
         case PutKey() | CheckKey():
             _validate_key(operation.key)
@@ -293,9 +301,10 @@ def _validate_operation(operation: Operation) -> None:
 
 def _validate_key(key: str, *, may_be_empty: bool = False) -> None:
     if not key and not may_be_empty:
-        raise Invalid("key: empty: name one", field="key")
+        raise Invalid("The key must not be empty.", field="key")
     if len(key.encode()) > KEY_BYTES_MAX:
         raise Invalid(
-            f"key: {len(key.encode())} bytes, at most {KEY_BYTES_MAX} are taken: shorten it",
+            f"The key has {len(key.encode())} bytes, but the limit is {KEY_BYTES_MAX}. Use a "
+            "shorter key.",
             field="key",
         )

@@ -1,8 +1,8 @@
-"""Tests whether this node can reach the address that a provider advertises.
+"""Test whether this node can connect to the address that a provider advertises.
 
-A new deployment often advertises an address that only its own machine can reach, such as 127.0.1.1
-from /etc/hosts or the inner address of a container.  The test costs one connection.  Only
-registered addresses are tried, and only a few at a time.
+New deployments often advertise an address that is unreachable from other machines, such as
+127.0.1.1 from /etc/hosts or a container's internal address. Each test opens one connection. Only
+registered addresses are tested, and the number of concurrent tests is limited.
 """
 
 import asyncio
@@ -15,25 +15,29 @@ from waypost._protocol.wire import Verified
 from waypost._server.transport.dialer import Dialer
 
 DIAL_TIMEOUT_S: Final = 1.0
+"""The connection timeout. A reachable address in the same network responds much sooner."""
 _DIALS_AT_ONCE_MAX: Final = 64
+"""The maximum number of concurrent tests, so that a mass restart cannot exhaust file descriptors.
+"""
 
 
 class Reachability:
-    """Opens test connections."""
+    """Opens test connections to advertised addresses."""
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
         self._slots = asyncio.Semaphore(_DIALS_AT_ONCE_MAX)
 
     async def test(self, host: str, port: int, seen_as: str) -> Verified:
-        """Try to connect to ``host:port``; whoever asks for it calls from ``seen_as``.
+        """Try to connect to ``host:port`` on behalf of the client at ``seen_as``.
 
-        Raises ``NotDialled`` if this node may not connect there on behalf of that caller.
+        Raises:
+            NotDialled: This node may not connect to the address for that client.
         """
         hint = (
-            f"; the provider calls from {seen_as}: did you mean that address?"
+            f" The provider connects from {seen_as}. Did you mean that address?"
             if seen_as and seen_as != host
-            else "; is it listening, and does no firewall stand between?"
+            else " Check that the provider is listening and that no firewall blocks the port."
         )
         target = join_host_port(host, port)
         origin = self._dialer.allowed.registered_from(seen_as)
@@ -41,19 +45,20 @@ class Reachability:
             async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
                 await self._dialer.dial(host, origin, lambda address: _connect(address, port))
         except TimeoutError:
-            return Verified(False, f"{target} did not answer within 1 s{hint}", seen_as)
+            return Verified(False, f"{target} did not respond within 1 s.{hint}", seen_as)
         except OSError as error:
-            # Event loops use different messages for the same error number.
+            # Use the system's message, because event loops word the same error differently.
             number = error.errno or 0
             why = os.strerror(number) if number > 0 else error.strerror or str(error)
-            return Verified(False, f"{target}: {why.lower()}{hint}", seen_as)
-        except UnicodeError as error:  # a label that IDNA does not allow (RFC 5891, section 4.4)
-            return Verified(False, f"{target} is not a host name: {error}{hint}", seen_as)
+            return Verified(False, f"Cannot connect to {target} ({why.lower()}).{hint}", seen_as)
+        # The host has a label that IDNA forbids (RFC 5891, section 4.4).
+        except UnicodeError as error:
+            return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
         return Verified(True, "", seen_as)
 
 
 async def _connect(address: str, port: int) -> None:
-    """Open a connection, and close it."""
+    """Open a TCP connection and close it immediately."""
     _, writer = await asyncio.open_connection(address, port)
     writer.close()
     with contextlib.suppress(OSError):

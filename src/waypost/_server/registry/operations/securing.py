@@ -1,8 +1,8 @@
-"""Keeps a node's doors shut until its registry asks everybody for a token.
+"""Delay a node's listeners until the registry requires authentication.
 
-The first entry in the log of a new registry that other machines can reach secures it, so there is
-no moment at which a stranger could make himself an admin.  A registry that is open already stays
-so: one node's options do not change what the others do, and that node does not start.
+If other machines can reach a new registry, its first log entry secures it, so an unauthenticated
+client never has a chance to make itself an admin. An existing open registry stays open, because one
+node's options must not change the behavior of the others. That node fails to start instead.
 """
 
 import asyncio
@@ -17,10 +17,11 @@ from waypost.errors import Invalid, Unavailable
 log = logging.getLogger("waypost.server")
 
 _AGAIN_S: Final = 0.02
+"""The interval between checks. It is short because it adds to the startup time."""
 
 
 async def wait_until_secured(node: Node, write: Write) -> None:
-    """Return once the registry is secured; raises ``Invalid`` if it is an open one."""
+    """Wait until the registry is secured, or raise ``Invalid`` if it already exists and is open."""
     complaint = ""
     while node.startup.waits_until_secured:
         identities = node.catalog.identities
@@ -36,15 +37,15 @@ async def wait_until_secured(node: Node, write: Write) -> None:
         except Unavailable as error:
             if error.message != complaint:
                 complaint = error.message
-                log.warning("waiting until the registry is secured: %s", complaint)
+                log.warning("Waiting for the registry to be secured: %s", complaint)
         await asyncio.sleep(_AGAIN_S)
 
 
 def _require_secured(node: Node) -> None:
     if node.catalog.mode == "open":
         raise Invalid(
-            "access: everybody who reaches this registry may read and change everything: start "
-            "this node with --insecure if you trust the whole network, or secure the registry "
-            "first, with 'waypost secure'",
+            "This registry is open, so any client that can reach it may read and change "
+            "everything. Run 'waypost secure' first, or start this node with --insecure if you "
+            "trust the whole network.",
             field="access",
         )

@@ -1,9 +1,10 @@
-"""What a client can ask of the registry: every door calls the methods here.
+"""The registry operations that all APIs share.
 
-Writes go through the log and return their outcomes.  Reads go through a ``ReadView``, which
+Writes go through the log and return their outcomes. Reads go through the ``ReadView`` that
 ``NodeRegistry.view`` returns.
-The native door encodes its writes itself and offers them to the node in
-bulk; all other doors use the coroutines of ``NodeRegistry``.
+
+The native API encodes its own writes and submits them to the node in bulk. All other APIs call the
+coroutines of ``NodeRegistry``.
 """
 
 import asyncio
@@ -90,7 +91,7 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeRegistry:
-    """The registry as one node offers it to its doors."""
+    """The registry operations that one node exposes to its APIs."""
 
     def __init__(
         self, node: Node, dialer: Dialer | None = None, sites: Sites | None = None
@@ -98,14 +99,14 @@ class NodeRegistry:
         self._node = node
         self._sites = sites
         self.unfiltered: ReadView = LocalView(node, sites)
-        """The view without grants. Use it only to build caches that all principals share."""
+        """The view that ignores grants. Use it only to build caches that all principals share."""
         self.files = node.files
         self.connection_tracker = node.connection_tracker
         self._dialer = dialer or Dialer()
         self._reachability = Reachability(self._dialer)
         self.backups = Backups()
         self.require_majority = node.freshness.require_majority
-        """Raise ``CutOff`` if this node cannot confirm anything for the whole cluster."""
+        """Raise ``CutOff`` if this node has lost contact with a quorum."""
         self._metrics: list[Callable[[], list[Metric]]] = [lambda: metrics_of(node)]
         if sites is not None:
             self._metrics.append(sites.metrics)
@@ -120,7 +121,7 @@ class NodeRegistry:
         self.diagnostics = Diagnostics(node, self._visible)
 
     def view(self, principal: Principal | None) -> ReadView:
-        """Return this site as a principal may see it. None means that no grants apply."""
+        """Return a view of this site filtered by a principal's grants, or unfiltered for None."""
         return view_for(self.unfiltered, principal)
 
     def anonymous_view(self, identity: str) -> ReadView:
@@ -128,7 +129,7 @@ class NodeRegistry:
         return self.view(Principal(self._node, b"", identity))
 
     def _visible(self) -> ReadView:
-        """Return the view of this task's principal, so that a write's errors reveal nothing."""
+        """Return the current principal's view, so that error messages reveal no hidden data."""
         return self.view(PRINCIPAL.get())
 
     # Writes
@@ -143,11 +144,19 @@ class NodeRegistry:
         why: str = "",
         checks: tuple[Check, ...] | None = None,
     ) -> Registered:
-        """Register an instance that no connection keeps alive: its client renews it with ``renew``.
+        """Register an instance that is kept alive by ``renew`` calls instead of a connection.
 
-        With a ``ttl_ms`` of 0 the instance is permanent, and only a deregistration removes it.
-        With a shorter ``suspect_ms``, it is suspect after that long without a renewal.
-        ``checks`` replace those that the instance has; None keeps them.
+        Args:
+            instance: The instance to register.
+            ttl_ms: The lease duration. With 0, the instance stays until it is deregistered.
+            suspect_ms: If nonzero and less than ``ttl_ms``, the time without a renewal after which
+                the instance becomes suspect.
+            health: The initial health state.
+            why: The reason for the health state.
+            checks: The checks that replace the instance's current checks, or None to keep them.
+
+        Returns:
+            The revision and incarnation of the registration.
         """
         validate_incarnation(
             self._visible().catalog, instance.service, instance.id, instance.incarnation
@@ -164,18 +173,18 @@ class NodeRegistry:
         elif session:
             commands.insert(0, Attach(session, self._node.name, ttl_ms, grace_ms))
         done = await self.write(commands)
-        if len(commands) == 2:  # the session exists even if the registration was refused
+        if len(commands) == 2:  # The session exists even if the registration was rejected.
             self._node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
             )
         try:
             return Registered(done.revision, unwrap(done.outcomes[-1]))
-        except UnknownSession:  # another node has just ended it
+        except UnknownSession:  # Another node has just expired the session.
             self._node.sessions.ended(session)
         except Superseded:
             if instance.incarnation:
                 raise
-            await self._node.barrier()  # another copy has just registered at another node
+            await self._node.barrier()  # Another process has just registered this id elsewhere.
         return await self.register(
             instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
         )
@@ -187,15 +196,15 @@ class NodeRegistry:
         try:
             record = self._visible().record(service, instance_id)
         except (UnknownService, UnknownInstance):
-            await self._node.barrier()  # it may have just registered at another node
+            await self._node.barrier()  # The instance may have just registered on another node.
             record = self._visible().record(service, instance_id)
         validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
         if record.session == "":
-            return self._node.revision  # permanent: there is no lease
+            return self._node.revision  # A permanent instance has no lease.
         if self.is_connected(service, instance_id):
             raise Rejected(
-                f"{service}/{instance_id} is kept alive by the connection of its provider, not by "
-                "renewals: register it over HTTP to renew it over HTTP"
+                f"{service}/{instance_id} is kept alive by its provider's connection and cannot "
+                "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
         held = self._node.owned(record.session)
         if held is not None and not record.suspect:
@@ -205,14 +214,14 @@ class NodeRegistry:
         return self._node.revision
 
     async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
-        """Tell the node that owns the session; if that node is lost, take the session over.
+        """Forward a renewal to the session's owner, or take over the session if that fails.
 
-        A suspect one is always attached anew, because that ends the suspicion.
+        A suspect session is always reattached, because reattaching clears its suspect state.
         """
         node = self._node
         session = node.catalog.sessions.find(lease)
         if session is None:
-            raise UnknownSession("session: its lease has expired: register the instance again")
+            raise UnknownSession("The session's lease has expired. Register the instance again.")
         if session.node != node.name and node.peers is not None and not is_suspect:
             with contextlib.suppress(Unavailable):
                 await node.peers.call_owner(session.node, lease)
@@ -222,7 +231,7 @@ class NodeRegistry:
         node.own_session(lease, attachment, session.ttl_ms, session.grace_ms, None)
 
     async def deregister(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
-        """Remove an instance; an incarnation of 0 stands for whichever has the id."""
+        """Remove an instance. An incarnation of 0 matches any incarnation."""
         commands: list[Command] = [Deregister(service, instance_id, incarnation)]
         lease = _lease_of(service, instance_id)
         # A newer incarnation may share this session, so deregistering an older one must not end it.
@@ -242,13 +251,13 @@ class NodeRegistry:
         return done.revision
 
     async def merge_meta(self, service: str, instance_id: str, pairs: dict[str, str]) -> Revision:
-        """Add pairs to an instance's metadata, or replace their values; other pairs stay."""
+        """Add or update entries in an instance's metadata, keeping all other entries."""
         return await self._amend(
             service, instance_id, lambda held: replace(held, meta=held.meta | pairs)
         )
 
     async def set_weight(self, service: str, instance_id: str, weight: float | None) -> Revision:
-        """Change an instance's weight, until its provider registers it again."""
+        """Override an instance's weight until its provider registers it again."""
         return await self._amend(service, instance_id, lambda held: replace(held, weight=weight))
 
     async def _amend(
@@ -265,12 +274,12 @@ class NodeRegistry:
     async def drain(
         self, service: str, instance_id: str, deadline_ms: int, incarnation: int = 0
     ) -> Drained:
-        """Take an instance out of new calls, and wait until every watcher has seen this.
+        """Mark an instance as draining, and wait until every watcher has confirmed the change.
 
-        Returns after ``deadline_ms`` at the latest, with how many watchers had not confirmed.
+        The wait ends after ``deadline_ms``. The result counts the watchers that have not confirmed.
         """
         await self.set_health(service, instance_id, "draining", "drain asked for", incarnation)
-        # Its latest change: if the instance was draining before, this call has changed nothing.
+        # Use the record's revision, because the write is a no-op if it was already draining.
         revision = self._visible().record(service, instance_id).revision
         here, peers = self._node.observers.watches.all_seen, self._node.peers
         if peers is None:
@@ -283,7 +292,7 @@ class NodeRegistry:
         return Drained(revision, watchers + watchers_there, unseen + unseen_there)
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
-        """Let consumers choose a drained instance again; do nothing if it is not draining."""
+        """Return a draining instance to service. Do nothing if it is not draining."""
         require(SetHealth(service, instance_id, "passing"))
         await self._node.barrier()
         validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
@@ -292,21 +301,22 @@ class NodeRegistry:
         return await self.set_health(service, instance_id, "passing")
 
     async def write(self, commands: list[Command]) -> Outcomes:
-        """Commit commands together in one log entry; if one is refused, the others still apply.
+        """Commit commands in one log entry. A rejected command does not affect the others.
 
-        Raises ``Denied`` if the caller of this task may not give all of them.
+        Raises:
+            Denied: The current principal may not run all of the commands.
         """
         return await write_for(self._node, PRINCIPAL.get(), commands)
 
     # Sessions and the cluster
 
     def is_connected(self, service: str, instance_id: str) -> bool:
-        """Whether a connection keeps an instance alive, rather than renewals."""
+        """Return True if an instance is kept alive by a connection rather than by renewals."""
         record = (self._visible().catalog.service(service) or {}).get(instance_id)
         return record is not None and record.session not in ("", _lease_of(service, instance_id))
 
     def holdings(self, session_id: str) -> list[Holding]:
-        """The instances that a session keeps alive."""
+        """Return the instances that a session keeps alive."""
         session = self._node.catalog.sessions.find(session_id)
         if session is None:
             return []
@@ -314,10 +324,10 @@ class NodeRegistry:
         return [Holding(one.service, one.id, one.incarnation) for one in held]
 
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
-        """Return the revision and the bytes of a snapshot file of the present state."""
+        """Return the current revision and the chunks of a snapshot file for it."""
         require_request(wire.BACKUP, "take a snapshot")
         if PRINCIPAL.get() is None and self._node.catalog.mode == "mixed":
-            raise Denied("take a snapshot: this needs the token of an admin")
+            raise Denied("Taking a snapshot requires an admin token.")
         if consistency == "linearizable":
             await self._node.barrier()
         revision, chunks = self._node.dump()
@@ -325,18 +335,17 @@ class NodeRegistry:
         return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
 
     async def cluster(self, request: ClusterRequest) -> ClusterState:
-        """Return the members of the cluster, or change them."""
-        require_request(wire.CLUSTER, "see and change the members")
+        """Return or change the cluster's membership."""
+        require_request(wire.CLUSTER, "view or change cluster members")
         peers = self._node.peers
         if peers is None:
             raise Rejected(
-                "this node keeps everything in memory, so no node can join it: start it with "
-                "--data-dir"
+                "This node runs in memory, so other nodes cannot join it. Start it with --data-dir."
             )
         return await peers.handle(request)
 
     def note_read(self, key: str, principal: Principal | None = None) -> None:
-        """Tell the audit trail that a caller, or that of this task, reads a key."""
+        """Record a key read in the access log. The principal defaults to the current one."""
         principal, trail = principal or PRINCIPAL.get(), self._node.audit_trail
         if principal is not None and trail is not None:
             trail.saw(
@@ -346,34 +355,38 @@ class NodeRegistry:
     # The node itself
 
     async def verify(self, service: str, instance_id: str, seen_as: str = "") -> Verified:
-        """Try to connect to an instance's advertised address, and report what went wrong.
+        """Try to connect to an instance's advertised address, and return the result.
 
-        Raises ``NotDialled`` if this node may not connect there for a client at ``seen_as``.
+        Raises:
+            NotDialled: This node may not connect to the address for the client at ``seen_as``.
         """
         require_request(wire.VERIFY, "verify", service)
         instance = self._visible().record(service, instance_id).instance
         return await self._reachability.test(instance.host, instance.port, seen_as)
 
     def status(self, principal: Principal | None = None) -> NodeStatus:
-        """How this node is.  Only who may operate everything is told about other clients."""
+        """Return the node's status.
+
+        Warnings about other clients are included only if the principal may operate all services.
+        """
         principal = principal or PRINCIPAL.get()
         may_see_details = principal is None or not principal.is_limited or principal.may_operate("")
         return status_of(self._node, self._sites, names_clients=may_see_details)
 
     def is_ready(self) -> tuple[bool, str]:
-        """Whether this node takes writes, and the reason if it does not."""
+        """Return whether this node accepts writes, together with the reason."""
         return self._node.is_ready()
 
     @property
     def scripts_on(self) -> str:
-        """This node's name if it runs scripts for the caller of this task, otherwise empty."""
+        """This node's name if the current principal may register script checks, otherwise empty."""
         principal = PRINCIPAL.get()
         is_by_socket = principal is not None and principal.protocol == SOCKET
         is_trusted = is_by_socket or self._node.catalog.mode == "open"
         return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
 
     def metrics(self) -> list[Metric]:
-        """The metrics of the node and of its doors."""
+        """Return the metrics of the node and its APIs."""
         return [metric for count in self._metrics for metric in count()]
 
     async def service_metrics(self) -> list[Metric]:
@@ -382,12 +395,12 @@ class NodeRegistry:
         )
 
     def count_also(self, metrics: Callable[[], list[Metric]]) -> None:
-        """Add the metrics of a door."""
+        """Register a callback that provides additional metrics."""
         self._metrics.append(metrics)
 
 
 async def write_for(node: Node, principal: Principal | None, commands: list[Command]) -> Outcomes:
-    """Commit commands for a caller; see ``NodeRegistry.write``."""
+    """Commit commands on behalf of a principal (see ``NodeRegistry.write``)."""
     if principal is not None:
         principal.require(commands)
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")

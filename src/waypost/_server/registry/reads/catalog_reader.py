@@ -17,7 +17,7 @@ from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revis
 
 
 class ServiceCounts(Protocol):
-    """The number of services and instances, hidden ones included. Caches are sized by it."""
+    """The number of services and instances, including hidden ones. It is used to size caches."""
 
     @property
     def instance_count(self) -> int: ...
@@ -25,7 +25,7 @@ class ServiceCounts(Protocol):
 
 
 class NodeReader(Protocol):
-    """The reading methods of ``NodeTable``."""
+    """The read-only methods of ``NodeTable``."""
 
     @property
     def revision(self) -> Revision: ...
@@ -38,7 +38,7 @@ class NodeReader(Protocol):
 
 
 class CheckReader(Protocol):
-    """The reading methods of ``CheckTable``."""
+    """The read-only methods of ``CheckTable``."""
 
     @property
     def revision(self) -> Revision: ...
@@ -53,7 +53,7 @@ class CheckReader(Protocol):
 
 
 class KeyReader(Protocol):
-    """The reading methods of ``KeyTable``."""
+    """The read-only methods of ``KeyTable``."""
 
     @property
     def revision(self) -> Revision: ...
@@ -65,7 +65,7 @@ class KeyReader(Protocol):
 
 
 class LockSessionReader(Protocol):
-    """The reading methods of ``LockSessionTable``."""
+    """The read-only methods of ``LockSessionTable``."""
 
     @property
     def revision(self) -> Revision: ...
@@ -74,7 +74,7 @@ class LockSessionReader(Protocol):
 
 
 class HistoryReader(Protocol):
-    """The reading methods of ``History``."""
+    """The read-only methods of ``History``."""
 
     @property
     def revision(self) -> Revision: ...
@@ -87,7 +87,7 @@ class HistoryReader(Protocol):
 
 
 class CatalogReader(Protocol):
-    """The reading methods of ``Catalog``. Results are valid until the next entry is applied."""
+    """The read-only methods of ``Catalog``. Results are valid until the next entry is applied."""
 
     @property
     def revision(self) -> Revision: ...

@@ -1,4 +1,4 @@
-"""Tells a node's check runner and its doors when health checks change."""
+"""Notify a node's check runner and APIs of changes to health checks."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
@@ -11,28 +11,29 @@ CheckListener = Callable[[Revision, Sequence[ServiceName]], None]
 
 
 class LocalChecks(Protocol):
-    """What runs this node's share of the health checks."""
+    """The runner of the health checks that are assigned to this node."""
 
     def reported(self, keys: Mapping[CheckKey, bool]) -> None:
-        """An entry of the log reported these checks, or (True) registered them again."""
+        """Handle the checks that a log entry updated. True marks a check that was re-registered."""
         ...
 
     def update_aliases(self, services: Iterable[ServiceName]) -> None:
-        """These services changed, and with them every alias check of their instances."""
+        """Update the alias checks that refer to instances of the changed services."""
         ...
 
     async def renew_ttl(self, state: CheckState) -> bool:
-        """Renew a TTL check whose status is the same; False if its owner did not hear of it."""
+        """Renew an unchanged TTL check. Return False if the node that owns it was not notified."""
         ...
 
 
 class CheckEvents:
-    """Passes on what each entry of the log changed."""
+    """Dispatches the check changes of each log entry to the runner and the listeners."""
 
     def __init__(self) -> None:
         self.local_checks: LocalChecks | None = None
         self.listeners: list[CheckListener] = []
-        """Called when an entry changes a check or a node; see ``CheckOperations.on_checks``."""
+        """Callbacks that run when an entry changes a check or a node (see ``ReadView.on_checks``).
+        """
 
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
         if applied.rechecked:

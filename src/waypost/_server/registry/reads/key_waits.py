@@ -1,10 +1,10 @@
-"""Wakes requests that wait for a change of a key, a prefix, the lock sessions or the events.
+"""Wake the requests that are waiting for changes to keys, prefixes, lock sessions or events.
 
-A change wakes only the requests that wait for it.  Prefixes are found by their length: each changed
-key is looked up once for every length that any request waits with.
+A change wakes only the requests that it affects. Prefixes are indexed by length, so each changed
+key needs one lookup per distinct prefix length.
 
-Invariant: if an entry changes what a request waits for, the request is woken after the catalog has
-the entry.  Waking is only a hint, so the request looks at the catalog itself.
+Invariant: An affected request is woken after the entry has been applied to the catalog. A wake-up
+is only a hint, so the request must read the catalog itself.
 """
 
 from collections.abc import Callable
@@ -19,36 +19,36 @@ _EVENTS: Final = "events"
 
 
 class KeyWaits:
-    """The requests that wait at this node."""
+    """The blocking key-value requests on this node."""
 
     def __init__(self) -> None:
         self._by_key: dict[str, dict[Wake, None]] = {}
         self._by_prefix: dict[str, dict[Wake, None]] = {}
         self._lengths: dict[int, int] = {}
-        """How many prefixes have each length."""
+        """The number of watched prefixes of each length."""
         self._by_topic: dict[str, dict[Wake, None]] = {}
 
     def on_key(self, key: str, wake: Wake) -> Callable[[], None]:
-        """Wake at each change of a key, until the returned function is called."""
+        """Call ``wake`` whenever a key changes. Return a function that unsubscribes."""
         return _added(self._by_key, key, wake)
 
     def on_prefix(self, prefix: str, wake: Wake) -> Callable[[], None]:
-        """Wake at each change of a key that begins with ``prefix``."""
+        """Call ``wake`` whenever a key under ``prefix`` changes. Return an unsubscribe function."""
         if prefix not in self._by_prefix:
             self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
         remove = _added(self._by_prefix, prefix, wake)
         return partial(self._remove_prefix, prefix, remove)
 
     def on_lock_sessions(self, wake: Wake) -> Callable[[], None]:
-        """Wake when a lock session is opened or ends."""
+        """Call ``wake`` whenever a lock session opens or closes. Return an unsubscribe function."""
         return _added(self._by_topic, _LOCK_SESSIONS, wake)
 
     def on_events(self, wake: Wake) -> Callable[[], None]:
-        """Wake at each event."""
+        """Call ``wake`` for each new event. Return a function that unsubscribes."""
         return _added(self._by_topic, _EVENTS, wake)
 
     def publish(self, touched: Touched) -> None:
-        """Wake everything that waits for one of these changes."""
+        """Wake the requests that are affected by an entry's changes."""
         due: dict[Wake, None] = {}
         if self._by_key or self._by_prefix:
             lengths = list(self._lengths)
@@ -65,7 +65,7 @@ class KeyWaits:
             wake()
 
     def wake_all(self) -> None:
-        """Wake everything, because the catalog was replaced."""
+        """Wake all requests after the catalog has been replaced."""
         for waiting in (self._by_key, self._by_prefix, self._by_topic):
             for wakes in list(waiting.values()):
                 for wake in list(wakes):
@@ -86,7 +86,7 @@ def _added(waiting: dict[str, dict[Wake, None]], key: str, wake: Wake) -> Callab
 
 
 def _remove(waiting: dict[str, dict[Wake, None]], key: str, wake: Wake) -> None:
-    """Stop waiting; doing so twice has no effect."""
+    """Remove a subscription if it still exists."""
     wakes = waiting.get(key)
     if wakes is not None:
         wakes.pop(wake, None)

@@ -1,8 +1,9 @@
-"""Linearizable reads share rounds: one question to the log answers every read that came before it.
+"""Batch linearizable reads into rounds, so that one log barrier confirms many reads.
 
-Invariants: a read that comes while a round is under way joins the next one, because the log may
-have answered the present round before the read came.  Each read is answered or refused within
-``BARRIER_TIMEOUT_S``.  A read costs one future, and only the round costs messages.
+Each read costs one future, and only the round sends messages.
+
+Invariants: A read that arrives during a round joins the next round, because the current barrier may
+predate it. Each read completes or fails within ``BARRIER_TIMEOUT_S``.
 """
 
 import asyncio
@@ -16,52 +17,54 @@ from waypost.errors import Unavailable, WaypostError
 log = logging.getLogger("waypost.server")
 
 BARRIER_TIMEOUT_S: Final = 5.0
+"""The timeout for a linearizable read. It is long enough to span several elections."""
 RETRY_S: Final = 0.02
+"""The delay before retrying a failed round. It avoids a busy loop while a leader is elected."""
 
 
 class ReadWaiter(Protocol):
-    """A read that waits for a round, such as a future."""
+    """A pending read, with the same interface as a future."""
 
     def done(self) -> bool:
-        """Whether it no longer waits."""
+        """Return True if the read has completed or was canceled."""
         ...
 
     def set_result(self, result: None, /) -> None:
-        """Everything that was committed before the read came has been applied here."""
+        """Complete the read, after all entries committed before it have been applied."""
         ...
 
     def set_exception(self, error: WaypostError, /) -> None:
-        """The read failed."""
+        """Fail the read with an error."""
         ...
 
 
 _Waiter = tuple[float, ReadWaiter]
-"""The deadline of a read in seconds, and the read."""
+"""A pending read, preceded by its deadline in seconds."""
 
 
 class LinearizableReads:
-    """The read rounds of one node.  Their tokens are negative, and those of appends positive."""
+    """The read rounds of one node. Rounds use negative request ids, and appends positive ones."""
 
     def __init__(self, start_read: Callable[[int], None], timers: Timers) -> None:
         self._start_read = start_read
         self._timers = timers
         self._last_request_id = 0
-        self._request_id = 0  # of the present round; 0 if there is none
-        self._present: list[_Waiter] = []  # reads in the present round
-        self._next: list[_Waiter] = []  # reads for the next round
+        self._request_id = 0  # The id of the current round, or 0 if there is none.
+        self._present: list[_Waiter] = []  # The reads in the current round.
+        self._next: list[_Waiter] = []  # The reads that wait for the next round.
         self._starting: Timer | None = None
-        """Starts the next round, unless one is under way."""
+        """The timer that starts the next round, or None if no start is scheduled."""
         self._watchdog: Timer | None = None
         self._failure: WaypostError | None = None
 
     def barrier(self) -> "asyncio.Future[None]":
-        """Wait until everything that was committed before this call has been applied here."""
+        """Wait until every entry committed before this call has been applied on this node."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.join(future)
         return future
 
     def join(self, reader: ReadWaiter) -> None:
-        """Resolve ``reader`` once everything that is committed by now has been applied here."""
+        """Complete ``reader`` once all entries committed so far have been applied on this node."""
         if self._failure is not None:
             reader.set_exception(self._failure)
             return
@@ -69,11 +72,11 @@ class LinearizableReads:
         if self._watchdog is None:
             self._watchdog = self._timers.call_later(BARRIER_TIMEOUT_S, self._expire)
         if not self._request_id and self._starting is None:
-            # After this turn of the event loop, so that all reads of the turn share the round.
+            # Defer the start, so that all reads from this event loop iteration share the round.
             self._starting = self._timers.call_later(0, self._start_due_round)
 
     def caught_up(self, request_id: int) -> None:
-        """The round ``token`` is confirmed."""
+        """Complete the reads of a confirmed round, and start the next round."""
         if request_id != self._request_id:
             return
         self._request_id = 0
@@ -84,13 +87,13 @@ class LinearizableReads:
         self._start_round()
 
     def refused(self, request_id: int, error: WaypostError) -> None:
-        """The round ``token`` failed: start another one if that may help, or fail its reads."""
+        """Retry a failed round if the error is temporary, and otherwise fail its reads."""
         if request_id != self._request_id:
             return
         self._request_id = 0
         failed, self._present = self._present, []
         if isinstance(error, Unavailable):
-            log.debug("a read is tried again: %s", error)
+            log.debug("Retrying a linearizable read: %s", error)
             self._next = failed + self._next
             self._starting = self._timers.call_later(RETRY_S, self._start_due_round)
         else:
@@ -98,7 +101,7 @@ class LinearizableReads:
             self._start_round()
 
     def refuse_all(self, error: WaypostError) -> None:
-        """Fail every read, now and later."""
+        """Fail all pending and future reads."""
         self._failure = error
         self._request_id = 0
         _fail(self._present + self._next, error)
@@ -108,7 +111,7 @@ class LinearizableReads:
                 timer.cancel()
 
     def _start_round(self) -> None:
-        """Start the next round if reads wait for it and none is under way."""
+        """Start the next round if reads are waiting and no round is in progress."""
         if self._request_id or self._starting is not None or not self._next:
             return
         self._present, self._next = self._next, []
@@ -121,11 +124,11 @@ class LinearizableReads:
         self._start_round()
 
     def _expire(self) -> None:
-        """Refuse reads that have waited too long, and set the timer for the next one."""
+        """Fail the reads that have timed out, and schedule the timer for the next deadline."""
         now = self._timers.time()
         late = Unavailable(
-            f"no majority confirmed the read within {BARRIER_TIMEOUT_S:g} s: ask again, or "
-            "without 'linearizable' for what this node knows"
+            f"No quorum confirmed the read within {BARRIER_TIMEOUT_S:g} s. Try again, or omit "
+            "'linearizable' to read this node's local data."
         )
         _fail([waiter for waiter in self._present + self._next if waiter[0] <= now], late)
         self._present = [waiter for waiter in self._present if not waiter[1].done()]

@@ -1,4 +1,4 @@
-"""Shows the registry's own nodes as instances of the service ``consul``."""
+"""Present the registry's own nodes as instances of the ``consul`` service."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -8,11 +8,11 @@ from waypost.model import Instance, Record
 
 OWN_SERVICE: Final = "consul"
 OWN_META: Final[Mapping[str, str]] = {"consul-network-segment": ""}
-"""The metadata that Consul's servers give their nodes: these are in no network segment."""
+"""The node metadata of a Consul server that belongs to no network segment."""
 
 
 def own_records(nodes: Mapping[str, str]) -> dict[str, Record]:
-    """Return the nodes, given by name with their native addresses, as instances of that service."""
+    """Convert a mapping of node names to native addresses into ``consul`` service records."""
     return {
         name: Record(
             Instance(OWN_SERVICE, name, *split_host_port(address)),

@@ -1,9 +1,9 @@
-"""Keeps the encoded answers to the most common queries until their service changes.
+"""Cache the encoded responses to the most common queries until their service changes.
 
-A resolve without filters costs one look-up and one write.  Only the revision, the age and the
-source are encoded anew for each answer.
+An unfiltered resolve costs one lookup and one socket write. Only the revision, age and source are
+encoded separately.
 
-Invariant: a kept answer equals what ``select`` and the encoder would give for the present catalog.
+Invariant: A cached response equals the encoded result of ``select`` on the current catalog.
 """
 
 from collections import Counter
@@ -17,7 +17,7 @@ from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_na
 
 
 class ServiceHealths(dict[str, ServiceHealth]):
-    """Counts the instances of a service when it is first asked for."""
+    """A cache of instance counts by health state, computed on first access to each service."""
 
     def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
@@ -30,7 +30,7 @@ class ServiceHealths(dict[str, ServiceHealth]):
 
 
 class ResponseCache:
-    """The encoded answers of the native door to queries without filters."""
+    """The cached service summaries, and the native API's responses to unfiltered queries."""
 
     def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
@@ -39,35 +39,35 @@ class ResponseCache:
         self.healths = ServiceHealths(catalog)
 
     def replace(self, catalog: CatalogReader) -> None:
-        """Forget everything, because the catalog was replaced."""
+        """Switch to a new catalog and clear the cache."""
         self._catalog = catalog
         self._native.clear()
         self._summaries.clear()
         self.healths = ServiceHealths(catalog)
 
     def forget(self, services: Iterable[str]) -> None:
-        """Forget the answers of services that changed."""
+        """Invalidate the cached responses for the given services."""
         for service in services if self._native or self._summaries or self.healths else ():
             self.healths.pop(service, None)
             self._native.pop(service, None)
             self._summaries.pop(service, None)
 
     def native(self, service: str) -> bytes:
-        """The tail of an encoded ``Resolved``: whether the service is known, and its records."""
+        """Return the encoded last two fields of ``Resolved``: the known flag and the records."""
         cached = self._native.get(service)
         if cached is None:
             known, records = self.select(service, PLAIN_QUERY)
             cached = encode(known) + encode(records)
-            if known:  # clients may ask for any number of unknown names
+            if known:  # Don't cache unknown names, because clients can request any number of them.
                 self._native[service] = cached
         return cached
 
     def summary(self, service: str) -> ServiceSummary:
-        """The summary of a known service."""
+        """Return the summary of a service, which must exist."""
         cached = self._summaries.get(service)
         if cached is None:
             instances = self._catalog.service(service)
-            assert instances, "a listed service has instances"
+            assert instances, "a listed service must have instances"
             records = instances.values()
             cached = ServiceSummary(
                 service,
@@ -81,7 +81,7 @@ class ResponseCache:
         return cached
 
     def select(self, service: str, query: Query) -> tuple[bool, list[Record]]:
-        """Return whether the service is known, and its matching records, ordered by id."""
+        """Return whether the service exists, and its matching records sorted by id."""
         instances = self._catalog.service(service)
         if instances is None:
             return False, []

@@ -1,17 +1,17 @@
-"""Sends every change of a service to its watchers, each once and in order.
+"""Deliver the changes of each service to its watchers, exactly once and in order.
 
-The changes that one entry makes to a service form a ``ChangeBatch``.  Each door encodes it once,
-however many watchers it has.  A watcher whose buffer is full gets nothing until it can take more.
-It then gets the latest change of each instance that it missed, or a snapshot if that is shorter.
-The server therefore keeps one revision for each watcher and no queue.
+The changes that one entry makes to a service form a ``ChangeBatch``, which each API encodes once
+for all of its watchers. A watcher with a full buffer is skipped until the buffer drains. It then
+receives the latest change of each instance that it missed, or a snapshot if that is shorter. The
+server therefore stores one revision per watcher instead of a queue.
 
-A watcher may confirm what it has applied.  A drain waits until every watcher of the service has
-confirmed its revision.
+A watcher can confirm the revisions that it has applied. A drain waits until every watcher of the
+service has confirmed the drain's revision.
 
-A watcher that comes from another node may be ahead of this node's catalog.  It gets nothing that it
-knows already, and never an older state.
+A watcher that moves here from another node may be ahead of this node's catalog. It never receives
+duplicate changes or an older state.
 
-Invariant: a watcher that is not lagging has been sent everything up to the catalog's revision.
+Invariant: A watcher that is not lagging has been sent all changes up to the catalog's revision.
 """
 
 import asyncio
@@ -27,11 +27,11 @@ from waypost._server.catalog.state import Catalog
 from waypost.model import Change, ServiceName
 
 ALL: Final = ""
-"""The service name of a watch that sees every service."""
+"""The service name that selects all services in a watch."""
 
 
 class ChangeBatch:
-    """The changes that one log entry made to what somebody watches."""
+    """The changes that one log entry made to the watched services."""
 
     __slots__ = ("changes", "encoded", "revision")
 
@@ -41,28 +41,28 @@ class ChangeBatch:
         self.encoded: dict[str, Any] = {}
 
     def anonymous(self) -> "ChangeBatch":
-        """The same without who made the changes."""
+        """Return a copy of the batch without the authors of the changes."""
         return ChangeBatch(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
 
 
 class Reader(Protocol):
-    """A door's side of a watch."""
+    """The receiver of a watch's events, implemented by each API."""
 
     @property
     def is_slow(self) -> bool:
-        """Whether its buffer is full; it gets nothing more until it calls ``catch_up``."""
+        """Whether the reader's buffer is full, which pauses delivery until ``catch_up``."""
         ...
 
     def send_snapshot(self, revision: int, records: Records) -> None:
-        """Send every instance, as of ``revision``."""
+        """Send all instances as of ``revision``."""
         ...
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        """Send what changed, up to and including ``burst.revision``."""
+        """Send the changes up to and including ``batch.revision``."""
         ...
 
     def send_bookmark(self, revision: int) -> None:
-        """Say that nothing else changed up to ``revision``."""
+        """Notify the client that there are no further changes up to ``revision``."""
         ...
 
 
@@ -76,27 +76,33 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     sees_by: bool = False
     """Whether changes name their author."""
     only: Collection[ServiceName] = ()
-    """Restricts the snapshots of a watch on all services to these."""
+    """If not empty, the only services to include in the snapshots of a watch on all services."""
     holds_other_sites: bool = False
     """Whether the client has cached instances of other sites."""
     shows: Callable[[ServiceName], bool] = lambda _: True
-    """Checked on each change, because ``orders.b`` may come to mean a hidden service."""
+    """The visibility filter.
+
+    It is applied to each change, because a name such as ``orders.b`` can start to resolve to a
+    hidden service.
+    """
 
 
 class Watcher:
-    """One watch, and how far its reader has come."""
+    """One watch and its delivery progress."""
 
     __slots__ = ("confirms", "is_lagging", "only", "reader", "seen", "sees_by", "sent", "service")
 
     def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
         self.sees_by = sees_by
-        """Whether it may know who made a change."""
+        """Whether the watcher may see the author of each change."""
         self.service = service
         self.only: Collection[str] = ()
-        """The services that its snapshots have, if it watches all for the sake of a few."""
+        """If not empty, the only services to include in the snapshots of a watch on all services.
+        """
         self.reader = reader
         self.confirms = confirms
-        """Whether it confirms what it has applied; otherwise what it was sent counts as applied."""
+        """Whether the watcher confirms revisions. If not, a revision counts as applied once sent.
+        """
         self.sent = 0
         self.seen = 0
         self.is_lagging = False
@@ -112,14 +118,14 @@ class _Barrier:
 
 
 class Watches:
-    """The watches at this node."""
+    """The active watches on this node."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._by_service: dict[str, dict[Watcher, None]] = {}
         self._barriers: list[_Barrier] = []
         self.coalesced = 0
-        """How often a slow reader got the latest state instead of each change."""
+        """The number of times a slow reader received the latest state instead of each change."""
 
     def __len__(self) -> int:
         return sum(map(len, self._by_service.values()))
@@ -135,9 +141,9 @@ class Watches:
         sees_by: bool = False,
         only: Collection[str] = (),
     ) -> Watcher:
-        """Start a watch: bring the reader up to the catalog's revision, and then send each change.
+        """Start a watch, bring its reader up to date, and then send the reader each change.
 
-        Set ``may_be_ahead`` if ``since`` may come from another node with the same data.
+        Set ``may_be_ahead`` if ``since`` may come from another node of the same cluster.
         """
         watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
         watcher.only = only
@@ -148,12 +154,12 @@ class Watches:
         elif 0 < since <= self._catalog.revision:
             watcher.sent = watcher.seen = since
             self._bring_up(watcher)
-        else:  # a revision that does not exist yet comes from before a restore, or from other data
+        else:  # A future revision comes from before a restore or from a different registry.
             self._send_snapshot(watcher)
         return watcher
 
     def replace(self, catalog: Catalog) -> None:
-        """Bring every watcher up to a catalog that has replaced this one."""
+        """Switch to a new catalog and bring all watchers up to date."""
         self._catalog = catalog
         for watcher in [each for watchers in self._by_service.values() for each in watchers]:
             if watcher.reader.is_slow:
@@ -163,7 +169,7 @@ class Watches:
                 self._bring_up(watcher)
 
     def end(self, watcher: Watcher) -> None:
-        """Stop a watch; doing so twice has no effect."""
+        """Stop a watch. Calling this again has no effect."""
         watchers = self._by_service.get(watcher.service)
         if watchers is not None:
             watchers.pop(watcher, None)
@@ -174,7 +180,7 @@ class Watches:
         self._release()
 
     def publish(self, entry: EntryChanges) -> None:
-        """Send the changes of an entry to their watchers.  What nobody watches is not decoded."""
+        """Send an entry's changes to their watchers. Unwatched changes are not decoded."""
         by_service = self._by_service
         if not by_service:
             return
@@ -197,7 +203,7 @@ class Watches:
                 watcher.sent = batch.revision
 
     def catch_up(self, watcher: Watcher) -> None:
-        """Send a watcher what it missed, because its reader can take more."""
+        """Send a lagging watcher the changes that it missed while its buffer was full."""
         if watcher.is_lagging:
             watcher.is_lagging = False
             self.coalesced += 1
@@ -206,7 +212,7 @@ class Watches:
                 self.confirmed(watcher, watcher.sent)
 
     def bookmark(self) -> None:
-        """Tell every idle watcher how far it is up to date, so that it can resume from there."""
+        """Send the current revision to all up-to-date watchers, so that they can resume from it."""
         revision = self._catalog.revision
         for watchers in self._by_service.values():
             for watcher in watchers:
@@ -215,7 +221,7 @@ class Watches:
                     watcher.reader.send_bookmark(watcher.sent)
 
     def confirmed(self, watcher: Watcher, revision: int) -> None:
-        """The reader has applied everything up to ``revision``."""
+        """Record that a watcher has applied all changes up to ``revision``."""
         watcher.seen = max(watcher.seen, revision)
         if self._barriers:
             for barrier in self._barriers:
@@ -224,9 +230,10 @@ class Watches:
             self._release()
 
     async def all_seen(self, service: str, revision: int, timeout_s: float) -> tuple[int, int]:
-        """Wait until every watcher of the service has applied ``revision``.
+        """Wait until every watcher of a service has applied ``revision``.
 
-        Returns how many watchers there are, and how many had not confirmed when time was up.
+        Returns:
+            The number of watchers, and how many of them had not confirmed by the timeout.
         """
         watchers = [*self._by_service.get(service, ()), *self._by_service.get(ALL, ())]
         waiting = {w for w in watchers if (w.seen if w.confirms else w.sent) < revision}
@@ -285,7 +292,7 @@ class Watches:
 
 
 def _coalesced(changes: list[Change]) -> list[Change]:
-    """The latest change of each instance, in the order in which they were made."""
+    """Return the latest change of each instance, in chronological order."""
     latest: dict[tuple[str, str], Change] = {}
     for change in changes:
         instance = change.record.instance

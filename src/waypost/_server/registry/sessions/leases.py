@@ -1,17 +1,17 @@
-"""Session leases: this node pings the silent clients of its sessions, and ends expired sessions.
+"""Track the leases of this node's sessions, ping idle clients, and expire dead sessions.
 
-The node that holds a client's connection decides whether the client is alive.  Pings and renewals
-therefore stay out of the log: hearing from a connection only stores the time.  A heap orders the
-sessions by their deadlines.  A session that was heard meanwhile is put back when its turn comes.
-Only a change of state goes into the log: ``Suspect`` when a connection breaks, and ``Expire`` when
-the grace period or the lease ends.
+The node that holds a client's connection decides whether the client is alive. Pings and renewals
+therefore bypass the log and only update a timestamp. A heap orders the sessions by deadline, and a
+session that was active in the meantime is rescheduled when it reaches the top. Only state changes
+are logged: ``Suspect`` when a connection breaks, and ``Expire`` when the grace period or lease
+ends.
 
-The log decides which sessions belong to this node.  After a session changes, in the log or at a
-door, the next tick compares it with the catalog.  A session belongs to one node, and the connection
-that lost it is told.
+The log determines which node owns a session. After the log or an API changes a session, the next
+tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
+when it loses its session.
 
-Time is this node's monotonic clock.  Time in which the node was stalled is added to every lease,
-because it could not hear its clients (Lifeguard, Dadgar et al., DSN 2018).
+All times use this node's monotonic clock. If the node stalls, every lease is extended by the length
+of the stall, because the node could not receive renewals (Lifeguard, Dadgar et al., DSN 2018).
 """
 
 import heapq
@@ -24,47 +24,58 @@ from waypost._server.catalog.tables.sessions import Session
 from waypost.model import Attachment, Record, SessionId
 
 LEASE_PREFIX: Final = "lease:"
-"""Of the sessions that renewals keep alive.  Such a one is suspect while it has been silent for
-longer than its grace period, if that is shorter than its lease."""
+"""The id prefix of sessions that are kept alive by renewals instead of a connection.
+
+If the grace period of such a session is shorter than its lease, the session becomes suspect after
+one grace period without a renewal.
+"""
 PINGS_PER_LEASE: Final = 3
+"""The number of ping intervals per lease. With three, one lost ping does not expire a session."""
 API_RESPONSE_NS: Final = 1_000_000_000
-"""A door that attaches or ends a session learns the outcome within this time, and handles it
-itself."""
+"""How long reconciliation waits for the API that attached or ended a session.
+
+The API normally receives the outcome much sooner and updates the session itself.
+"""
 _RETRY_NS: Final = 1_000_000_000
+"""The delay before retrying a failed ``Suspect`` or ``Expire``. It leaves time for an election."""
 _STALE_MAX: Final = 1_024
+"""The number of extra stale heap entries to tolerate, so that small heaps are rarely rebuilt."""
 
 
 Find = Callable[[SessionId], Session | None]
-"""Looks up a session in the catalog by its id."""
+"""A function that looks up a session in the catalog by id."""
 
 
 class SessionConnection(Protocol):
-    """A client's connection, which keeps its session alive."""
+    """A client connection that keeps a session alive."""
 
     @property
     def last_contact_ns(self) -> int:
-        """When the client last sent anything."""
+        """The time at which data was last received from the client."""
         ...
 
     def ping(self) -> None:
-        """Ask the client to send something."""
+        """Send a ping, which the client must respond to."""
         ...
 
     def session_moved(self) -> None:
-        """The session belongs to another connection now."""
+        """Notify the connection that another connection has taken over its session."""
         ...
 
     def session_expired(self) -> None:
-        """The session has ended, because its client was silent for a whole lease."""
+        """Notify the connection that its session's lease has expired."""
         ...
 
     def superseded(self, record: Record, by: int) -> None:
-        """This session has lost a record to the incarnation ``by``, which may be the same one."""
+        """Notify the connection that the incarnation ``by`` has taken over one of its instances.
+
+        ``by`` may equal the record's own incarnation.
+        """
         ...
 
 
 class OwnedSession:
-    """One session that this node owns."""
+    """The lease state of a session that this node owns."""
 
     __slots__ = (
         "attachment",
@@ -93,8 +104,8 @@ class OwnedSession:
 class OwnedSessions:
     """The sessions that this node owns.
 
-    Invariants: every session that is not expiring has an entry in the heap, at or before its
-    deadline.  A session that differs from the catalog is in the list of those still to be compared.
+    Invariants: Every session that is not expiring has a heap entry at or before its deadline. Every
+    session that differs from the catalog is queued for reconciliation.
     """
 
     def __init__(self, me: str, propose: Callable[[Command], None]) -> None:
@@ -103,7 +114,8 @@ class OwnedSessions:
         self._held: dict[str, OwnedSession] = {}
         self._unchecked: list[SessionId] = []
         self._left_to_apis: deque[tuple[int, SessionId]] = deque()
-        """Sessions that a door is still handling, and until when it may."""
+        """The sessions that an API may still be handling, each with a deadline for reconciliation.
+        """
         self._heap: list[tuple[int, int, str, Attachment]] = []
         self._pushes = 0
 
@@ -127,32 +139,32 @@ class OwnedSessions:
         connection: SessionConnection | None,
         now_ns: int,
     ) -> OwnedSession:
-        """Own a session from now on, with a full lease."""
+        """Take ownership of a session and grant it a full lease."""
         held = OwnedSession(session, attachment, ttl_ms * 1_000_000, grace_ms * 1_000_000, now_ns)
         held.connection = connection
         before = self._held.get(session)
         if before is not None and before.connection not in (None, connection):
             before.connection.session_moved()
         self._held[session] = held
-        self._unchecked.append(session)  # later entries may have changed it before this call
+        self._unchecked.append(session)  # Later entries may already have changed the session.
         first_ns = min(held.ttl_ns // PINGS_PER_LEASE, _trusted_ns(held))
         self._push(held, held.last_contact_ns + first_ns)
         return held
 
     def renewed(self, held: OwnedSession, now_ns: int) -> None:
-        """The client of this session renewed it, other than through a connection."""
+        """Record an explicit renewal of a session's lease."""
         held.last_contact_ns = now_ns
 
     def ended(self, session: str) -> None:
-        """The session has ended, or belongs to another node now."""
+        """Stop tracking a session that has ended or moved to another node."""
         self._held.pop(session, None)
 
     def changed(self, sessions: Iterable[SessionId]) -> None:
-        """The log has attached these sessions, to any node, or ended them."""
+        """Queue the sessions that a log entry attached or ended for reconciliation."""
         self._unchecked.extend(sessions)
 
     def reconcile_changed(self, find: Find, now_ns: int) -> None:
-        """Own the changed sessions that the catalog assigns here, and give up the others."""
+        """Adopt or release each changed session, according to its owner in the catalog."""
         changed, self._unchecked = self._unchecked, []
         for session_id in changed:
             session = find(session_id)
@@ -165,7 +177,7 @@ class OwnedSessions:
             self._reconcile(session_id, find(session_id), now_ns)
 
     def reconcile(self, find: Find, here: Iterable[Session], now_ns: int) -> None:
-        """Own exactly the sessions in ``here``; each new one gets a full lease."""
+        """Adopt the sessions in ``here`` and release all others. New sessions get a full lease."""
         for session_id in list(self._held):
             self._reconcile(session_id, find(session_id), now_ns)
         for session in here:
@@ -186,19 +198,19 @@ class OwnedSessions:
             )
 
     def superseded(self, record: Record, by: int) -> None:
-        """An instance was taken over: tell the connection that registered it here."""
+        """Notify the connection that registered an instance that the instance was taken over."""
         held = self._held.get(record.session)
         if held is not None and held.connection is not None:
             held.connection.superseded(record, by)
 
     def moved(self, session: str) -> None:
-        """The session belongs to another node or has ended: tell the connection that held it."""
+        """Release a session that has moved or ended, and notify its connection."""
         held = self._held.pop(session, None)
         if held is not None and held.connection is not None:
             held.connection.session_moved()
 
     def expired(self, session: str, attachment: Attachment) -> None:
-        """The log has ended this attachment of the session."""
+        """Release a session after its ``Expire`` command is applied, and notify its connection."""
         held = self._held.get(session)
         if held is not None and held.attachment == attachment:
             del self._held[session]
@@ -206,10 +218,10 @@ class OwnedSessions:
                 held.connection.session_expired()
 
     def disconnected(self, connection: SessionConnection, session: str, now_ns: int) -> None:
-        """The connection broke: the session is suspect until its grace period ends."""
+        """Mark a session as suspect for its grace period after its connection has broken."""
         held = self._held.get(session)
         if held is None or held.connection is not connection:
-            return  # it has attached to another connection since
+            return  # The session has already moved to another connection.
         held.connection = None
         held.deadline_ns = now_ns + min(held.grace_ns, held.ttl_ns)
         held.ttl_ns = 0
@@ -220,20 +232,20 @@ class OwnedSessions:
         self._push(held, held.deadline_ns)
 
     def check_again(self, session: str, now_ns: int) -> None:
-        """A command about this session was not committed: check the session again soon."""
+        """Schedule another check of a session after a command about it failed to commit."""
         held = self._held.get(session)
         if held is not None:
             held.is_expiring = False
             self._push(held, now_ns + _RETRY_NS)
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
-        """Extend every lease, because this node was stalled and could hear no client."""
+        """Extend every lease by the length of a stall, during which no renewals were received."""
         for held in self._held.values():
             held.last_contact_ns = min(now_ns, _last_contact(held) + for_ns)
             held.deadline_ns += for_ns
 
     def renew_all(self, find: Find, now_ns: int) -> None:
-        """Give every session a full lease, because no client could renew until now."""
+        """Grant every session a full lease after a period in which clients could not renew."""
         for held in self._held.values():
             held.last_contact_ns = now_ns
             session = find(held.id)
@@ -241,7 +253,7 @@ class OwnedSessions:
                 held.ttl_ns = session.ttl_ms * 1_000_000
 
     def tick(self, now_ns: int) -> None:
-        """Ping silent clients, and expire sessions whose lease or grace period is over."""
+        """Ping idle clients, and expire the sessions whose lease or grace period has ended."""
         while self._heap and self._heap[0][0] <= now_ns:
             _, _, session, attachment = heapq.heappop(self._heap)
             held = self._held.get(session)
@@ -281,7 +293,7 @@ class OwnedSessions:
             self._forget_stale()
 
     def _forget_stale(self) -> None:
-        """Drop heap entries of former attachments: a lease may last a day."""
+        """Drop the heap entries of old attachments, which could otherwise remain for a day."""
         held = self._held
         self._heap = [
             entry
@@ -292,7 +304,7 @@ class OwnedSessions:
 
 
 def _trusted_ns(held: OwnedSession) -> int:
-    """How long a session may be silent without any consequence."""
+    """Return how long a session may be idle before it becomes suspect or expires."""
     is_suspected_first = 0 < held.grace_ns < held.ttl_ns and held.id.startswith(LEASE_PREFIX)
     return held.grace_ns if is_suspected_first else held.ttl_ns
 

@@ -1,11 +1,11 @@
-"""Decides which sessions are alive: those of this node and, as the leader, those of lost nodes.
+"""Decide when sessions expire, both on this node and, as the leader, on lost nodes.
 
-Each node watches over the sessions that are attached to it (``session_leases``).  The leader ends
-the sessions of nodes that it no longer hears (``lost_nodes``).
+Each node tracks the sessions attached to it (see ``leases``). The leader also expires the sessions
+of unreachable nodes (see ``lost_nodes``).
 
-A node that is cut off ends no lease.  It tells its clients to move, because other nodes may still
-reach a majority.  When it hears a majority again, every session gets a full lease, since its client
-may have found no node to renew it.
+A node that is cut off expires no leases. It redirects its clients, because other nodes may still
+have a quorum. When the node regains a quorum, every session gets a full lease, since its client may
+have been unable to renew anywhere.
 """
 
 import logging
@@ -30,14 +30,22 @@ from waypost.errors import WaypostError
 log = logging.getLogger("waypost.server")
 
 SWEEP_NS: Final = 1_000_000_000
+"""The minimum interval between log entries that evict instances or expire tokens.
+
+It keeps the leader from proposing one on every tick.
+"""
 MOVE_NS: Final = 2_000_000_000
-"""How often a node that is cut off tells its clients to move."""
+"""How often a node that is cut off redirects its clients. The pause gives them time to reconnect.
+"""
 STARTING_NS: Final = 8_000_000_000
-"""After a power cut all nodes start at the same time, and clients cannot move before that."""
+"""How long a node waits after startup before it redirects clients.
+
+After a power failure all nodes start together, so no other node can serve the clients yet.
+"""
 
 
 class SessionOwner(Protocol):
-    """What this module needs of its node."""
+    """The parts of a node that ``Liveness`` uses."""
 
     @property
     def name(self) -> str:
@@ -52,62 +60,62 @@ class SessionOwner(Protocol):
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node has heard no majority for a while."""
+        """Whether this node has lost contact with a quorum."""
         ...
 
     @property
     def is_stopping(self) -> bool: ...
 
     def now_ns(self) -> int:
-        """The time of this node's clock."""
+        """Return the time on this node's monotonic clock."""
         ...
 
     def last_contact_ns(self, name: str) -> int:
-        """When this node last heard another one; 0 if it never did."""
+        """Return the time of the last message from the named node, or 0 if there was none."""
         ...
 
     def move_clients(self) -> None: ...
 
 
 class Liveness:
-    """The sessions that one node decides on."""
+    """Expires the sessions that one node is responsible for."""
 
     def __init__(self, node: SessionOwner) -> None:
         self.sessions = OwnedSessions(node.name, self._propose)
         self._node = node
         self.expired = 0
-        """How many sessions this node has ended."""
+        """The number of sessions that this node has expired."""
         owners = NodeSessions(self._owner_names, self._sessions_of, node.last_contact_ns)
         self._lost_nodes = LostNodes(node.name, owners, self._propose)
         self._was_cut_off = False
         self._moved_ns = node.now_ns() + STARTING_NS
-        """When the clients were last told to move, since this node was cut off."""
+        """The time of the last client redirect during the current loss of quorum."""
         self._swept_ns = self._ended_ns = 0
 
     def leads(self, now_ns: int) -> None:
-        """This node has begun to lead."""
+        """Start tracking lost nodes after this node has become the leader."""
         self._lost_nodes.begin(now_ns)
 
     def reconcile(self, now_ns: int) -> None:
-        """Own exactly the sessions that the catalog assigns to this node."""
+        """Reconcile the owned sessions with those that the catalog assigns to this node."""
         catalog, name = self._node.catalog, self._node.name
         self.sessions.reconcile(catalog.sessions.find, self._sessions_of(name), now_ns)
 
     def applied(self, applied: Applied) -> None:
-        """Look at the sessions that an entry of the log changed."""
+        """Handle the sessions and instances that a log entry moved or took over."""
         self.sessions.changed(applied.reattached)
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
-        """Extend every lease, because this node was stalled and could hear nobody."""
-        # It could not hear the majority either, which does not mean that it is cut off.
+        """Extend every lease by the length of a stall, during which no renewals were received."""
+        # A stall looks like a lost quorum, so delay redirecting the clients.
         self._moved_ns = max(self._moved_ns, now_ns)
         self.sessions.stalled(for_ns, now_ns)
         self._lost_nodes.stalled(for_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Do everything that is due."""
+        """Check the leases and, on the leader, propose any due evictions and token expirations."""
         catalog, writes = self._node.catalog, self._node.writes
         self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
         if self._node.is_cut_off:
@@ -138,7 +146,7 @@ class Liveness:
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
             self._moved_ns = now_ns
-            log.warning("this node hears no majority: it tells its clients to move")
+            log.warning("This node has lost quorum and is redirecting its clients to other nodes.")
             self._node.move_clients()
 
     def _owner_names(self) -> list[str]:
@@ -149,7 +157,7 @@ class Liveness:
 
     def _propose(self, command: Command) -> None:
         if self._node.is_cut_off and isinstance(command, Expire | Suspect):
-            # The client may have disconnected because it was told to move.
+            # The client may have disconnected only because this node redirected it.
             self.sessions.check_again(command.session, self._node.now_ns())
             return
         self._node.writes.offer(
@@ -157,17 +165,17 @@ class Liveness:
         )
 
     def committed(self, command: Command) -> None:
-        """A command that this node proposed has been applied."""
+        """Handle the successful commit of a command that this node proposed."""
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
             self.expired += 1
 
     def failed(self, command: Command, error: WaypostError) -> None:
-        """A command that this node proposed was not committed, or its outcome is unknown."""
+        """Handle a proposed command that was rejected or whose outcome is unknown."""
         if isinstance(command, Expire | Suspect):
             self.sessions.check_again(command.session, self._node.now_ns())
         if not self._node.is_stopping:
-            log.warning("%s was not committed: %s", type(command).__name__, error)
+            log.warning("The %s command was not committed: %s", type(command).__name__, error)
 
 
 class _ProposedExpiry:

@@ -1,13 +1,13 @@
-"""The leader ends the sessions of lost nodes, once a full lease has passed.
+"""Expire the sessions of lost nodes on the leader, after a full lease has passed.
 
-Only the node that holds a session's connection knows whether the client is alive.  If the leader no
-longer hears that node, it ends the node's sessions itself.  Each session gets its full lease,
-counted from when the node was last heard or when this leader began, whichever is later.  A client
-whose node died connects to another node in that time.  Its new attachment then makes the leader's
-``Expire`` harmless.
+Only the node that holds a session's connection can detect whether the client is alive. If the
+leader loses contact with that node, it expires the node's sessions itself. Each session gets a full
+lease, counted from the last contact with the node or from the leader's election, whichever is
+later. A live client reconnects to another node in that time, and its new attachment turns the
+leader's ``Expire`` into a no-op.
 
-Time in which the leader itself was stalled does not count.  Without a majority nothing that it
-proposes is committed.
+Time during which the leader was stalled is not counted. A leader without a quorum cannot commit any
+expirations.
 """
 
 import heapq
@@ -18,16 +18,21 @@ from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 
 LOOK_NS: Final = 250_000_000
+"""How often the leader checks for lost nodes. This is half of the shortest lease."""
 LIST_AGAIN_NS: Final = 5_000_000_000
-"""How often the sessions of a lost node are listed again, because a late command may have added
-some."""
+"""How often a lost node's sessions are listed again, in case a delayed command has added one.
+
+Listing takes time proportional to the number of sessions, so it is not done on every check.
+"""
 EXPIRED_AT_ONCE_MAX: Final = 1_000
+"""The maximum number of sessions to expire per node and check, to avoid flooding the write queue.
+"""
 SILENT_NS: Final = 500_000_000
-"""No lease is shorter, so a node that was silent for less needs no look."""
+"""The time without contact after which a node's sessions are checked. No lease is shorter."""
 
 
 class NodeSessions:
-    """Looks up which node owns which sessions, and when that node was last heard."""
+    """Callbacks that look up each node's sessions and the time of its last message."""
 
     def __init__(
         self,
@@ -41,7 +46,7 @@ class NodeSessions:
 
 
 class _Lost:
-    """The sessions of a node that is not heard, ordered by the end of their leases."""
+    """The sessions of an unreachable node, ordered by lease expiration."""
 
     __slots__ = ("due", "listed_ns")
 
@@ -52,7 +57,7 @@ class _Lost:
 
 
 class LostNodes:
-    """Ends the sessions of lost nodes while this node leads."""
+    """Expires the sessions of lost nodes while this node is the leader."""
 
     def __init__(self, me: str, owners: NodeSessions, propose: Callable[[Command], None]) -> None:
         self._me = me
@@ -63,17 +68,17 @@ class LostNodes:
         self._lost: dict[str, _Lost] = {}
 
     def begin(self, now_ns: int) -> None:
-        """This node has begun to lead: every node counts as heard just now."""
+        """Restart all timeouts, as if every node had just sent a message."""
         self._since_ns = now_ns
         self._lost.clear()
 
     def stalled(self, for_ns: int) -> None:
-        """This node was stalled and could hear nobody."""
+        """Exclude the length of a stall from the timeouts."""
         self._since_ns += for_ns
         self._lost.clear()
 
     def tick(self, now_ns: int) -> None:
-        """Expire the sessions whose lease is over."""
+        """Expire the sessions of lost nodes whose leases have run out."""
         if now_ns - self._looked_ns < LOOK_NS:
             return
         self._looked_ns = now_ns

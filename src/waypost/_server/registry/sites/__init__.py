@@ -1,4 +1,4 @@
-"""What a node knows of other sites, and how it answers with that (``docs/sites.md``).
+"""A node's copies of other sites, and name resolution across sites (see ``docs/sites.md``).
 
-Nothing here enters the log.  Start reading at ``lookup.py``.
+None of this state is written to the log. Start reading at ``lookup.py``.
 """

@@ -1,4 +1,4 @@
-"""All sites that a node knows, and the state that merges their services."""
+"""The sites that a node is linked to, and the merged view of their services."""
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
@@ -16,6 +16,10 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 
 _COMBINATIONS_MAX: Final = 64
+"""The maximum number of merged views.
+
+Clients choose the combinations of sites, and each combination has its own caches.
+"""
 
 
 class MergedSites:
@@ -29,7 +33,7 @@ class MergedSites:
 
 
 class Sites:
-    """This site's name, and the other sites."""
+    """The local site and the copies of all other sites."""
 
     def __init__(self, node: Node, own_name: str, others: Iterable[Site]) -> None:
         self._node = node
@@ -38,9 +42,9 @@ class Sites:
         self.names = (own_name, *self.others)
         self._merged: dict[frozenset[str], MergedSites] = {}
         self.find = self.merged().lookups.find
-        """Tell what a name stands for, whoever asks."""
+        """Resolve a name across sites, without checking grants."""
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
-        """Called with the names that may stand for something else now."""
+        """Callbacks that receive the names whose resolution may have changed."""
         for site in self.others.values():
             site.on_change = partial(self.changed, site.name)
             site.on_first_snapshot = self.merged().watches.look_at_all
@@ -52,8 +56,8 @@ class Sites:
         if always not in self._merged:
             if len(self._merged) >= _COMBINATIONS_MAX:
                 raise Invalid(
-                    f"regions: clients have asked for {_COMBINATIONS_MAX} different sets of "
-                    "sites, the most that a node keeps: ask for one of those",
+                    f"Clients have already requested {_COMBINATIONS_MAX} different sets of "
+                    "regions, which is the limit per node. Request one of the existing sets.",
                     field="regions",
                 )
             lookups = Lookups(lambda: self._node.catalog, self.own_name, self.others, always)
@@ -64,13 +68,11 @@ class Sites:
         """Return another site by name, or raise ``Invalid``."""
         if name not in self.others:
             known = ", ".join(self.names)
-            raise Invalid(
-                f"site: {name[:80]!r} is not known here: use one of {known}", field="site"
-            )
+            raise Invalid(f"Site {name[:80]!r} is unknown. Use one of: {known}.", field="site")
         return self.others[name]
 
     def changed(self, site: str, services: Collection[ServiceName]) -> None:
-        """These services have changed at a site, which may be this one."""
+        """Invalidate caches and notify watchers after services have changed at any site."""
         names = {*services, *(name for each in services for name in names_at(each, site))}
         for merged in self._merged.values():
             merged.lookups.forget(names)
@@ -80,7 +82,7 @@ class Sites:
             listener(names)
 
     def checksum(self, name: ServiceName) -> int:
-        """A number that is the same on all nodes that know the same instances."""
+        """Return a checksum of a name's instances that is equal on all nodes with the same data."""
         found = self.find(name)
         catalogs = [site.catalog for site in found.sites]
         if found.includes_here:
@@ -98,13 +100,23 @@ class Sites:
 
         return [
             gauge(
-                "up", "Whether the link to another site is up.", lambda s: int(not s.unready_reason)
-            ),
-            gauge("age_seconds", "How old the copy of a site may be.", lambda s: s.age_ms / 1000),
-            gauge(
-                "revision", "The revision of the copy, in that site's log.", lambda s: s.revision
+                "up",
+                "1 if the link to the site is up, otherwise 0.",
+                lambda s: int(not s.unready_reason),
             ),
             gauge(
-                "instances", "Instances in the copy.", lambda s: s.catalog.services.instance_count
+                "age_seconds",
+                "Maximum age of the local copy of the site, in seconds.",
+                lambda s: s.age_ms / 1000,
+            ),
+            gauge(
+                "revision",
+                "Revision of the local copy in the remote site's log.",
+                lambda s: s.revision,
+            ),
+            gauge(
+                "instances",
+                "Instances in the local copy of the site.",
+                lambda s: s.catalog.services.instance_count,
             ),
         ]

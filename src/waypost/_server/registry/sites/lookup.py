@@ -1,10 +1,10 @@
-"""Decides which instances of which sites a name stands for.
+"""Resolve a service name to instances at one or more sites.
 
-``orders`` stands for the instances here.  While none of them is pickable, it spills over to all
-sites that have the best there is (``_rank``), so a call that fails at one site can be tried at
-another.  ``orders.b`` stands for those at site b, unless a service is really called so.
+``orders`` resolves to the local instances. If none of them is pickable, the name spills over to all
+sites that share the best rank (see ``_rank``), so a call that fails at one site can be retried at
+another. ``orders.b`` resolves to the instances at site b, unless a service has that exact name.
 
-Invariant: a kept ``Lookup`` equals what would be found now.
+Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -30,22 +30,22 @@ _PICKABLE, _SUSPECT, _LAST_KNOWN, _UNUSABLE, _ABSENT = range(5)
 
 
 class Lookup(msgspec.Struct, frozen=True):
-    """What a name stands for."""
+    """The result of resolving a name across sites."""
 
     service: ServiceName
-    """Without the site."""
+    """The service name without a site suffix."""
     instances: ServiceEntry | None
     sites: Sequence[Site]
-    """The other sites that the answer rests on."""
+    """The other sites that the result depends on."""
     includes_here: bool
     is_plain: bool
-    """Whether it is what the name would stand for without any other site."""
+    """Whether the result would be the same without any other sites."""
     version: int
-    """Grows with each change.  It means nothing to another node."""
+    """A counter that increases with each change. It is only meaningful on this node."""
 
 
 class Lookups:
-    """The names of one node."""
+    """Resolves names across sites and caches the results."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Lookups:
         sites: dict[str, Site],
         always: Collection[str] = (),
     ) -> None:
-        """The sites in ``always`` are included even if this one has pickable instances."""
+        """Create a resolver that includes the sites in ``always`` even without spillover."""
         self._here = here
         self._own_name = own_name
         self.sites = sites
@@ -66,7 +66,7 @@ class Lookups:
         found = self._cache.get(name)
         if found is None:
             found = self._find(name)
-            if found.instances:  # there is no limit to unknown names
+            if found.instances:  # Don't cache unknown names, because their number is unbounded.
                 self._cache[name] = found
         return found
 
@@ -93,14 +93,14 @@ class Lookups:
 
 
 def _split(name: ServiceName) -> tuple[ServiceName, str]:
-    """The service and the site that a name may stand for: the reverse of ``names_at``."""
+    """Split a name into a service and a site. This is the inverse of ``names_at``."""
     service, _, site = dotted_name(name).rpartition(AT_SITE if AT_SITE in name else ".")
     service = written_name(service)
     return (service, site) if name in names_at(service, site) else ("", "")
 
 
 def names_at(service: ServiceName, site: str) -> set[ServiceName]:
-    """All names that may stand for a service at one site."""
+    """Return all names that can refer to a service at a specific site."""
     dotted = {written_name(f"{each}.{site}") for each in (service, dotted_name(service))}
     return {*dotted, service + AT_SITE + site}
 
@@ -118,7 +118,7 @@ def _spills_to(name: ServiceName, here: ServiceEntry | None, sites: list[Site]) 
 
 
 def _rank(service: ServiceEntry | None, *, is_current: bool) -> int:
-    """How good the best instance is; less is better."""
+    """Rank a service by its best instance. A lower rank is better."""
     if service is None:
         return _ABSENT
     if any(map(is_pickable, map(unpack, service.rows.values()))):
@@ -131,10 +131,10 @@ def _rank(service: ServiceEntry | None, *, is_current: bool) -> int:
 def _merged(
     name: ServiceName, here: ServiceEntry | None, sites: list[Site], chosen: list[Site]
 ) -> ServiceEntry | None:
-    """Put the instances of the chosen sites together.  An id that is taken gets ``@SITE``.
+    """Merge the instances of the chosen sites, appending ``@SITE`` to duplicate ids.
 
-    A site that is not chosen takes its ids, too.  Otherwise they would pass to another site when
-    its link fails, and a retry would take that site's instance for the one that it has just tried.
+    Sites that are not chosen still reserve their ids. Otherwise an id could pass to another site
+    when a link fails, and a retry would mistake that site's instance for the one that just failed.
     """
     merged = ServiceEntry(name) if here is None else here.copy()
     taken = set(merged)

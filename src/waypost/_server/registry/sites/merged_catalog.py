@@ -1,6 +1,6 @@
-"""This site's catalog, in which each name stands for what ``lookup.py`` says.
+"""A view of the local catalog in which names resolve across sites (see ``lookup.py``).
 
-Its revisions only tell caches that something has changed.  They mean nothing to another node.
+Its revisions serve only to invalidate caches and cannot be compared between nodes.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -24,7 +24,7 @@ from waypost.model import Change, Health, InstanceId, Record, Revision, ServiceN
 
 
 class MergedCatalog:
-    """A ``CatalogReader`` with the instances of all sites. Everything else is this site's own."""
+    """A ``CatalogReader`` with the instances of all sites. All other data is local."""
 
     spans_sites = True
 
@@ -66,7 +66,7 @@ class MergedCatalog:
     def declared(self, record: Record) -> tuple[Health, str]:
         return (record.health, record.why) if record.site else self._here().declared(record)
 
-    # This site's own
+    # Delegated to the local catalog
 
     @property
     def now_ms(self) -> int:
@@ -114,7 +114,10 @@ class MergedCatalog:
 
 
 class _MergedHistory:
-    """No history of other sites is kept, so all that has spilled over counts as new."""
+    """The local history, extended with the instances that spill over from other sites.
+
+    Other sites have no history on this node, so their instances are always reported as new.
+    """
 
     def __init__(
         self, here: Callable[[], CatalogReader], catalog: MergedCatalog, lookups: Lookups

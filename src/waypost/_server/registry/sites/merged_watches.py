@@ -1,12 +1,12 @@
-"""Watches by name that follow a service to other sites and back.
+"""Watches that follow a service when it spills over to other sites and back.
 
-A change at another site has no revision in this site's log.  So while a name stands for anything
-but this site's own instances, each change is sent as a snapshot with the present revision, which
-every client compares with what it knew.  A snapshot replaces the change that removes the last
-instance here, so a consumer is never without instances in between.
+A change at another site has no revision in the local log. While a name resolves to anything other
+than the local instances, each change is therefore sent as a snapshot at the current revision, which
+the client compares with its cache. The removal of the last local instance is also replaced by a
+snapshot, so the consumer never sees an empty service in between.
 
-A watch of all services shows this site alone.  Sites watch each other that way, which is why
-nothing is passed on to a third one.
+A watch on all services includes only the local site. Sites use such watches to copy each other, so
+instances are never passed on to a third site.
 """
 
 import asyncio
@@ -20,9 +20,15 @@ from waypost._server.registry.sites.lookup import Lookups
 from waypost.model import ServiceName, resolvable
 
 RETRY_S: Final = 0.05
-"""How often a reader that could not take its snapshot is looked at again."""
+"""The retry interval for a reader that could not accept its snapshot.
+
+It is short enough not to delay failover noticeably.
+"""
 REST: Final = 4
-"""A round of snapshots is followed by a rest so many times as long."""
+"""The pause after a round of snapshots, as a multiple of the round's CPU time.
+
+This limits snapshots to a fifth of the CPU.
+"""
 
 
 class MergedWatches:
@@ -67,7 +73,7 @@ class MergedWatches:
                     del self._by_name[name]
 
     def changed(self, names: Iterable[ServiceName]) -> None:
-        """What these names stand for may have changed."""
+        """Schedule snapshots for the watches on names whose resolution may have changed."""
         for name in names:
             if name in self._by_name:
                 self._outdated |= self._by_name[name]
@@ -91,7 +97,7 @@ class MergedWatches:
 
 
 class _MergingReader:
-    """Stands between a watch of this site and its reader."""
+    """Wraps the reader of a local watch to add the instances of other sites."""
 
     def __init__(
         self,
@@ -107,11 +113,12 @@ class _MergingReader:
         self.watcher: Watcher
         self.send_bookmark = reader.send_bookmark
         self.is_resuming = True
-        """Whether it has had no snapshot yet.  Its revision says nothing of other sites."""
+        """Whether no snapshot has been sent yet. The client's revision does not cover other sites.
+        """
         self.holds_other_sites = False
-        """Whether its client has said that it has instances of other sites."""
+        """Whether the client reported that it has cached instances of other sites."""
         self._sent: dict[ServiceName, int] = {}
-        """The result of ``_versions`` at its latest snapshot."""
+        """The result of ``_versions`` when the last snapshot was sent."""
 
     @property
     def is_slow(self) -> bool:
@@ -130,11 +137,11 @@ class _MergingReader:
     def send_changes(self, batch: ChangeBatch) -> None:
         if self._versions() != self._sent:
             self.send_snapshot(batch.revision)
-        elif len(self.names) > 1 or not self._sent:  # a watch of several is filtered further on
+        elif len(self.names) > 1 or not self._sent:  # A multi-service watch is filtered downstream.
             self._reader.send_changes(batch)
 
     def bring_up(self, revision: int) -> bool:
-        """Send a snapshot if one is needed; False if that has to wait."""
+        """Send a snapshot if one is needed. Return False if it must be retried later."""
         if not self.is_resuming and self._versions() == self._sent:
             return True
         if self.is_slow or self.watcher.is_lagging or self.watcher.sent > revision:
@@ -144,7 +151,7 @@ class _MergingReader:
         return True
 
     def _versions(self) -> dict[ServiceName, int]:
-        """The versions of the names for which this site's changes are not the whole story."""
+        """Return the versions of the names whose instances differ from the local catalog's."""
         found = {name: self._lookups.find(name) for name in self.names}
         return {
             name: each.version if each.instances and self._shows(name) else -1
@@ -153,7 +160,10 @@ class _MergingReader:
         }
 
     def _may_know_more(self) -> bool:
-        """Whether this node began during a cut, and has nothing better than its reader may have."""
+        """Return True if the client's cache may be better than this node's data.
+
+        This happens if the node has not yet copied every site and has no resolvable instances.
+        """
         if all(site.cluster for site in self._lookups.sites.values()):
             return False
         found = (self._lookups.find(name).instances for name in self.names)

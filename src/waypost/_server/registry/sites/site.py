@@ -1,10 +1,10 @@
-"""A read-only copy of the instances of another site, and how old it is.
+"""A read-only copy of another site's instances, together with its age.
 
-``cluster/site_link.py`` fills it.  It is an ordinary catalog without checks, keys and history, so
-a door shows it with the code that it has for this site.
+``cluster/site_link.py`` keeps the copy up to date. It is an ordinary catalog without checks, keys
+or history, so the APIs serve it with the same code as the local site.
 
-Invariants: every record is marked with the site's name.  The catalog's revision never goes back; it
-is the other site's own, unless that site has lost its data or the link's grants have changed.
+Invariants: Every record is tagged with the site's name. The catalog's revision never decreases. It
+equals the remote revision unless the site has lost its data or the link's grants have changed.
 """
 
 import time
@@ -25,30 +25,31 @@ from waypost.errors import TooStale
 from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, ServiceName
 
 Updates = dict[ServiceName, dict[InstanceId, Row | None]]
-"""The new rows of some instances; None removes one."""
+"""New rows by service and instance id. None removes the instance."""
 _NOBODY: Final = Author()
 
 
 class Site:
-    """Another site, as this node last heard of it."""
+    """The last known state of another site."""
 
     def __init__(self, name: str, address: str, catch_up: Callable[[], Awaitable[None]]) -> None:
         self.catch_up = catch_up
-        """Wait for all that the site has acknowledged, or raise ``TooStale``."""
+        """Wait until the copy has all writes that the site has acknowledged, or raise ``TooStale``.
+        """
         self.name = name
         self.address = address
         self.catalog = Catalog()
         self.responses, self.watches = ResponseCache(self.catalog), Watches(self.catalog)
         self.cluster = ""
-        """The id of its registry; empty until its first snapshot has arrived."""
+        """The site's cluster id, or empty until its first snapshot arrives."""
         self.revision: Revision = 0
-        """In its own log."""
+        """The revision of the copy in the remote site's log."""
         self.current_at_s = 0.0
-        """When the copy was last known to be current, by ``time.monotonic``."""
+        """The ``time.monotonic`` value at which the copy was last known to be current."""
         self.as_of_ms = 0
-        """The same in Unix time while the link is down; otherwise 0."""
-        self.unready_reason = "not connected yet"
-        """Why the link is down; empty while it is up."""
+        """While the link is down, the Unix time at which the copy was last current. Otherwise 0."""
+        self.unready_reason = "The link has not connected yet."
+        """The reason why the link is down, or empty if it is up."""
         self.on_change: Callable[[Collection[ServiceName]], None] = lambda _: None
         self.on_first_snapshot: Callable[[], None] = lambda: None
 
@@ -59,17 +60,17 @@ class Site:
         return min(AGE_UNKNOWN_MS, round((time.monotonic() - self.current_at_s) * 1000))
 
     def require_fresh(self, max_stale_ms: int = -1) -> None:
-        """Raise ``TooStale`` if nothing is known, or nothing as recent as that."""
+        """Raise ``TooStale`` if the site was never copied or the copy exceeds ``max_stale_ms``."""
         if not self.cluster:
             raise TooStale(self.warning())
         if 0 <= max_stale_ms < self.age_ms:
             raise TooStale(
-                f"what is known of site {self.name} may be {self.age_ms} ms old, and the request "
-                f"allows at most {max_stale_ms} ms: ask that site, or allow more"
+                f"The copy of site {self.name} may be {self.age_ms} ms old, but the request "
+                f"allows at most {max_stale_ms} ms. Query that site directly, or allow older data."
             )
 
     def set_unready_reason(self, unready_reason: str) -> None:
-        """Say why the link is down, or with an empty text that it is up."""
+        """Mark the link as down for the given reason, or as up if the reason is empty."""
         has_turned = bool(unready_reason) != bool(self.unready_reason)
         self.unready_reason = unready_reason
         if has_turned:
@@ -79,12 +80,12 @@ class Site:
             self.on_change(self.catalog.service_names())
 
     def row_of(self, record: Record) -> Row:
-        """Mark a record of that site.  Its session means nothing here."""
+        """Encode a remote record, tagged with the site's name and without its session."""
         instance = replace(record.instance, meta=record.instance.meta | {SITE_KEY: self.name})
         return pack(replace(record, instance=instance, session=""))
 
     def update(self, revision: Revision, updates: Updates) -> None:
-        """Take what has changed there up to a revision, and tell the watchers here."""
+        """Apply the site's changes up to ``revision``, and notify the local watchers."""
         catalog, self.revision = self.catalog, revision
         entry = EntryChanges(max(revision, catalog.revision + 1))
         for name, rows in updates.items():
@@ -117,11 +118,11 @@ class Site:
             del table.by_name[name]
 
     def warning(self) -> str:
-        """What to tell people while the link is down."""
-        known = "nothing is known of it"
+        """Return the operator warning for a link that is down."""
+        known = "no data has been copied yet"
         if self.cluster:
-            known = f"what is known of it is {self.age_ms / 1000:.0f} s old"
-        return f"the link to site {self.name} is down, and {known}: {self.unready_reason}"
+            known = f"the local copy is {self.age_ms / 1000:.0f} s old"
+        return f"The link to site {self.name} is down, and {known}. {self.unready_reason}"
 
     def status(self) -> SiteStatus:
         return SiteStatus(

@@ -29,7 +29,7 @@ def view_for(whole: ReadView, principal: Principal | None) -> ReadView:
 
 
 class FilteredView(ReadView):
-    """The part of another view that a principal may see. It follows changes of the grants."""
+    """The part of another view that a principal may see. Grant changes take effect immediately."""
 
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
@@ -37,7 +37,7 @@ class FilteredView(ReadView):
         self._catalog = FilteredCatalog(whole.catalog, principal.identity)
         self._siblings: dict[ReadView, FilteredView] = {}
 
-    # Filtered
+    # Members filtered by grants
 
     @property
     def catalog(self) -> FilteredCatalog:
@@ -81,7 +81,7 @@ class FilteredView(ReadView):
         return self._filtered(self._whole.across_sites(always))
 
     def is_local(self, name: ServiceName) -> bool:
-        # A hidden name looks like an unknown one.
+        # Treat a hidden name like an unknown name, so that its existence is not revealed.
         return self._whole.is_local(name) or not self.across_sites().catalog.shows(name)
 
     def locate(self, name: ServiceName) -> Location:
@@ -114,7 +114,7 @@ class FilteredView(ReadView):
             self._siblings[whole] = FilteredView(whole, self._principal)
         return self._siblings[whole]
 
-    # The same for every principal
+    # Members that are the same for every principal
 
     @property
     def name(self) -> str:
@@ -183,5 +183,5 @@ class _FilteredReader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
-        if changes:  # otherwise the next bookmark advances the reader
+        if changes:  # If all changes are hidden, the next bookmark advances the reader.
             self._reader.send_changes(ChangeBatch(batch.revision, changes))

@@ -37,14 +37,18 @@ from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revis
 
 
 class FilteredCatalog:
-    """The part of a catalog that an identity may see: good until the next ``apply``."""
+    """The part of a catalog that an identity may see, valid until the next entry is applied."""
 
     def __init__(self, whole: CatalogReader, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
         self._shows_all = may_request(identity, wire.WATCH)
         self._last_shown = OWN_SERVICE
-        """A request checks the same name several times, and matching grants is its main cost."""
+        """The last name that passed the grant check.
+
+        It is cached because a request checks the same name several times, and matching grants is
+        its main cost.
+        """
         self.revision, self.now_ms = whole.revision, whole.now_ms
         self.mode: AuthMode = whole.mode
         self.spans_sites = whole.spans_sites
@@ -57,12 +61,13 @@ class FilteredCatalog:
         self.history = _FilteredHistory(whole.history, self)
 
     def is_current(self, whole: CatalogReader, identity: Identity) -> bool:
-        """Return whether this was made from the present state of a catalog and an identity."""
+        """Return True if neither the catalog nor the identity has changed since this was built."""
         is_same = self._whole is whole and self._identity is identity
         return is_same and self.revision == whole.revision
 
     def shows(self, name: ServiceName) -> bool:
-        # Every client learns the registry's own nodes when it connects.
+        # The registry's own service is always visible, because every client receives the node
+        # addresses when it connects.
         if self._shows_all or name in (self._last_shown, OWN_SERVICE):
             return True
         if self.spans_sites:
@@ -81,7 +86,7 @@ class FilteredCatalog:
         return may_request(self._identity, wire.CHECKS, name)
 
     def require(self, name: ServiceName) -> None:
-        """Raise ``Denied`` for a service that is hidden."""
+        """Raise ``Denied`` if the identity may not resolve a service."""
         if name != self._last_shown and not self.shows(name):
             raise denied(self._identity, f"resolve {name!r}")
 
@@ -120,13 +125,13 @@ class FilteredCatalog:
     def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
         states = list(self.checks.of_node(node))
         for key in sorted(self.checks.owners(node, check_id)):
-            if key in self.nodes.with_id(node, key[1]):  # otherwise it is just leaving the node
+            if key in self.nodes.with_id(node, key[1]):  # Skip instances that are leaving the node.
                 states += self.checks.own(key)
         return next((state for state in states if state.check.id == check_id), None)
 
 
 class _FilteredServices:
-    """How many services there are: what is kept of them is bounded by that."""
+    """The unfiltered service and instance counts, which are used to size caches."""
 
     def __init__(self, whole: ServiceCounts) -> None:
         self._whole = whole
@@ -137,7 +142,7 @@ class _FilteredServices:
 
 
 class _FilteredNodes:
-    """The nodes that have an instance which is shown; all of them to who sees all services."""
+    """The nodes with a visible instance, or all nodes if the identity may see all services."""
 
     def __init__(self, whole: NodeReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
@@ -168,7 +173,7 @@ class _FilteredNodes:
 
 
 class _SomeEntries(Mapping[NodeName, NodeEntry]):
-    """Finds the entry of a node that is shown without looking at the others."""
+    """A lazily filtered mapping of node entries, so that a lookup checks only one node."""
 
     def __init__(
         self, whole: Mapping[NodeName, NodeEntry], shows: Callable[[NodeName], bool]
@@ -218,7 +223,7 @@ class _FilteredChecks:
         return [key for key in self._whole.owners(node, check_id) if self._catalog.shows(key[0])]
 
     def _shown(self, states: Iterable[CheckState]) -> States:
-        """The same, with what may be secret only where this caller may change it."""
+        """Return the check states, redacting those that the identity may not change."""
         shows = self._catalog.shows_checks
         return tuple(each if shows(each.service) else _without_secrets(each) for each in states)
 
@@ -258,7 +263,7 @@ class _FilteredKeys:
 
 
 class _FilteredLockSessions:
-    """The lock sessions that somebody may end: his own, as a rule."""
+    """The lock sessions that an identity may close, which are usually its own."""
 
     def __init__(self, whole: LockSessionReader, identity: Identity) -> None:
         self._whole = whole

@@ -1,7 +1,7 @@
-"""Finds instances by a property of theirs, such as their host, without looking at all of them.
+"""Look up instances by a property, such as their host, without scanning the catalog.
 
-The index is built when it is first asked, and follows the changes from then on.  An entry is a
-hint: whether the instance still has the property is looked up when it is found.
+The index is built on first use and then updated through a watch. Its entries are only hints, so
+each lookup verifies that the instance still has the property.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator
@@ -16,15 +16,16 @@ from waypost.model import InstanceKey, Record
 
 _Key = TypeVar("_Key", bound=Hashable)
 _SPARE: Final = 1_024
+"""The number of extra stale hints to tolerate, so that a small index is rarely rebuilt."""
 
 
 class InstanceIndex(Generic[_Key]):
-    """The instances of a registry, by one property."""
+    """An index of the registry's instances by one property."""
 
     is_slow = False
 
     def __init__(self, reads: ReadView, keys_of: Callable[[Record], Collection[_Key]]) -> None:
-        """``keys_of`` gives the values that an instance is found by, if any."""
+        """Create an empty index. ``keys_of`` returns the values to index an instance under."""
         self._reads = reads
         self._keys_of = keys_of
         self._stop: Callable[[], None] | None = None
@@ -32,19 +33,23 @@ class InstanceIndex(Generic[_Key]):
 
     def _begin_anew(self) -> None:
         self._hints: dict[_Key, InstanceKey | dict[InstanceKey, None]] = {}
-        """Most values have one instance, and a dict for that one would be most of the index."""
+        """The instances for each value.
+
+        A single instance is stored without a dict, because that is the common case and the dicts
+        would dominate memory use.
+        """
         self._added = 0
-        """How many instances got hints since it began, those that have gone since included."""
+        """The number of instances indexed since the last rebuild, including removed instances."""
         self._building = self._build()
 
     async def find(self, key: _Key) -> list[Record]:
-        """Find the instances with that property, ordered by service and id."""
+        """Return the instances with a property value, sorted by service and id."""
         async for _ in cooperatively(self._building):
             pass
         return self.find_at_once(key)
 
     def find_at_once(self, key: _Key) -> list[Record]:
-        """The same without a pause, however long the index takes to build."""
+        """Return the matching instances without yielding, even if the index must be built first."""
         for _ in self._building:
             pass
         hints, found = self._hints.pop(key, {}), list[Record]()
@@ -56,7 +61,7 @@ class InstanceIndex(Generic[_Key]):
         return found
 
     def close(self) -> None:
-        """Drop the index; it is built again when it is next asked."""
+        """Discard the index and stop watching. The next lookup rebuilds it."""
         if self._stop is not None:
             self._stop()
             self._stop = None
@@ -73,7 +78,7 @@ class InstanceIndex(Generic[_Key]):
             self._begin_anew()
 
     def send_bookmark(self, revision: int) -> None:
-        """Nothing changed."""
+        """Ignore the bookmark, because it carries no changes."""
 
     def _build(self) -> Iterator[None]:
         if self._stop is None:
@@ -88,7 +93,7 @@ class InstanceIndex(Generic[_Key]):
         self._added += any(are_new)
 
     def _hint(self, key: _Key, place: InstanceKey) -> bool:
-        """Add a hint, and tell whether it is new."""
+        """Add a hint. Return True if it is new."""
         known = self._hints.get(key)
         if known is None:
             self._hints[key] = place

@@ -23,13 +23,19 @@ from waypost.errors import Unavailable, UnknownInstance, UnknownService
 from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Source
 
 WAIT_STEP_S: Final = 0.01
-"""How often a read polls for a revision that its client saw on another node."""
+"""How often a read polls for a revision that its client saw on another node.
+
+The step is short because replication usually takes only milliseconds.
+"""
 WAIT_STEPS: Final = 20
-"""A healthy follower catches up well within these steps. After them, another node is better."""
+"""The number of polls before the read fails.
+
+A healthy follower catches up much sooner, so the client should then try another node.
+"""
 
 
 class RemoteSite(Protocol):
-    """Another site."""
+    """The name and cluster id of another site."""
 
     @property
     def name(self) -> str:
@@ -94,11 +100,11 @@ class ReadView(ABC):
 
     @abstractmethod
     def servers(self) -> list[tuple[str, str]]:
-        """Return each member's name and native address, or nothing for a node without peers."""
+        """Return each member's name and native address, or an empty list without peers."""
 
     @abstractmethod
     def admit(self, kind: Kind) -> None:
-        """Raise unless the node can take a request of this kind now."""
+        """Raise an error if the node cannot accept a request of this kind now."""
 
     @abstractmethod
     def barrier(self) -> "asyncio.Future[None]":
@@ -106,14 +112,14 @@ class ReadView(ABC):
 
     @abstractmethod
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
-        """Raise ``TooStale`` unless the view meets both bounds."""
+        """Raise ``TooStale`` if the view is too old or has not reached ``min_revision``."""
 
     # Lookups
 
     @property
     @abstractmethod
     def catalog(self) -> CatalogReader:
-        """The current state. Get it again after each ``await``."""
+        """The current catalog. Read this property again after each ``await``."""
 
     @abstractmethod
     def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
@@ -151,20 +157,21 @@ class ReadView(ABC):
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
         """Call ``listener(revision, services)`` for each entry that changes a check or a node.
 
-        An empty service name stands for a node itself. Call the returned function to stop.
+        An empty service name indicates a change to a node. Call the returned function to
+        unsubscribe.
         """
 
     @property
     @abstractmethod
     def key_waits(self) -> KeyWaits:
-        """Wake-ups for keys, lock sessions and events. They carry no data."""
+        """The change notifications for keys, lock sessions and events. They carry no data."""
 
     # Sites
 
     @property
     @abstractmethod
     def site_names(self) -> tuple[str, ...]:
-        """This site's name followed by the others, or nothing if the node knows no other site."""
+        """This site's name followed by the other sites' names, or empty if there are no others."""
 
     @abstractmethod
     def at_site(self, name: str) -> "ReadView":
@@ -183,7 +190,7 @@ class ReadView(ABC):
 
     @abstractmethod
     def locate(self, name: ServiceName) -> Location:
-        """Return the sites that a name resolves to. The node must know other sites."""
+        """Return the sites that a name resolves to. This requires other sites to be configured."""
 
     @abstractmethod
     def checksum(self, name: ServiceName) -> int:
@@ -191,11 +198,15 @@ class ReadView(ABC):
 
     @abstractmethod
     def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:
-        """Return the age of a name's instances, or raise ``TooStale`` if a remote copy is older."""
+        """Return the age of a name's instances.
+
+        Raises:
+            TooStale: The name resolves to a copy of another site that exceeds ``max_stale_ms``.
+        """
 
     @abstractmethod
     async def catch_up(self, name: ServiceName) -> None:
-        """Wait for the writes acknowledged at the sites that a name spills over to in this view."""
+        """Wait for all acknowledged writes of the sites that a name spills over to."""
 
     @abstractmethod
     def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
@@ -204,7 +215,7 @@ class ReadView(ABC):
     # Built on the members above
 
     async def resolve(self, request: Resolve) -> Resolved:
-        """Return the instances of a service, as fresh as the request demands."""
+        """Return the instances of a service, with the freshness that the request requires."""
         await self.make_fresh(request)
         if request.consistency == "linearizable":
             await self.catch_up(request.service)
@@ -213,7 +224,7 @@ class ReadView(ABC):
         return Resolved(self.revision, age_ms, self.source, known, records)
 
     async def make_fresh(self, request: Resolve) -> None:
-        """Wait until the view is as fresh as a request demands, or raise ``TooStale``."""
+        """Wait until the view is as fresh as a request requires, or raise ``TooStale``."""
         if request.consistency == "linearizable":
             await self.barrier()
         for _ in range(WAIT_STEPS):
@@ -243,12 +254,14 @@ class ReadView(ABC):
         """Return one instance, or raise ``UnknownService`` or ``UnknownInstance``."""
         instances = self.catalog.service(service)
         if instances is None:
-            raise UnknownService(f"no instance of {service!r} is registered: check the name")
+            raise UnknownService(
+                f"No instance of {service!r} is registered. Check the service name."
+            )
         record = instances.get(instance_id)
         if record is None:
             raise UnknownInstance(
-                f"{service!r} has no instance {instance_id!r}: it may have expired; register it "
-                "again"
+                f"Service {service!r} has no instance {instance_id!r}. If the instance has "
+                "expired, register it again."
             )
         return record
 

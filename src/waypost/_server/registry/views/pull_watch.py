@@ -1,8 +1,7 @@
-"""A watch for a reader that asks for each item when it is ready.
+"""A pull-based watch, whose reader requests each item when it is ready.
 
-It keeps only a few changes for the reader.  What changes beyond that is taken from the catalog's
-history when the reader returns, with only the latest change of each instance.  A reader that never
-returns therefore costs little.
+Only a few changes are buffered. If the reader falls further behind, it later receives the latest
+change of each instance from the catalog's history. A stalled reader therefore uses little memory.
 """
 
 import asyncio
@@ -19,7 +18,12 @@ from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
 FEEDS_MAX: Final = 1024
+"""The nominal number of event streams per node.
+
+One identity may open half of them, so that it cannot use up the node's connections.
+"""
 _PENDING_CHANGES_MAX: Final = 256
+"""The number of buffered changes at which a reader counts as slow. It bounds memory per stream."""
 
 
 class FeedSnapshot(msgspec.Struct, frozen=True):
@@ -28,11 +32,11 @@ class FeedSnapshot(msgspec.Struct, frozen=True):
 
 
 FeedItem = FeedSnapshot | Changes | int
-"""A snapshot, changes, or the bare revision of a bookmark."""
+"""A snapshot, a batch of changes, or the revision of a bookmark."""
 
 
 class Feed:
-    """One watch and the items that its reader has not taken yet."""
+    """A watch with a buffer of items that its reader has not consumed yet."""
 
     def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
         self._reads = reads
@@ -43,11 +47,11 @@ class Feed:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the reader should take what is pending before it gets more."""
+        """Whether the buffer is full, which pauses delivery until the reader empties it."""
         return self._pending_changes >= _PENDING_CHANGES_MAX
 
     def send_snapshot(self, revision: int, records: Records) -> None:
-        """Replace everything that was pending, since the snapshot includes it."""
+        """Replace the buffered items with a snapshot, which supersedes them."""
         self._pending = [FeedSnapshot(revision, records)]
         self._pending_changes = _PENDING_CHANGES_MAX
         self._wake.set()
@@ -63,7 +67,7 @@ class Feed:
             self._wake.set()
 
     async def take(self) -> FeedItem:
-        """Return the next item, and wait for one if necessary."""
+        """Return the next item, waiting for one if necessary."""
         while not self._pending:
             self._wake.clear()
             await self._wake.wait()

@@ -1,4 +1,4 @@
-"""Read views that show everything: of this site, of another site, and of all sites merged."""
+"""Unfiltered read views of this site, of another site, and of all sites merged."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -20,7 +20,7 @@ from waypost.model import Query, Record, Revision, ServiceName, Source
 
 
 class LocalView(ReadView):
-    """This site's catalog. The subclasses replace the services and keep the rest."""
+    """The view of this site's catalog. Subclasses override only where services come from."""
 
     def __init__(self, node: Node, sites: Sites | None) -> None:
         self._node = node
@@ -28,7 +28,8 @@ class LocalView(ReadView):
         self._responses: ResponseCache = node.observers.responses
         self._watches: Watches = node.observers.watches
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        """The revision, the age and the encoded first fields of the latest ``Resolved``."""
+        """The revision, age and encoded leading fields of the last ``Resolved``, cached for reuse.
+        """
         self._local = self
         self._at_site: dict[str, ReadView] = {}
         self._across: dict[frozenset[str], ReadView] = {}
@@ -68,13 +69,13 @@ class LocalView(ReadView):
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
         if 0 <= max_stale_ms < self.age_ms:
             raise TooStale(
-                f"{_shown_age(self.age_ms)}, and the request "
-                f"allows at most {max_stale_ms} ms: ask the leader, or allow more"
+                f"{_shown_age(self.age_ms)}, but the request allows at most {max_stale_ms} ms. "
+                "Query the leader, or allow older data."
             )
         if min_revision > self._node.catalog.revision:
             raise TooStale(
-                f"this node is at revision {self.revision}, and {min_revision} has been "
-                "seen elsewhere: ask again in a moment, or another node"
+                f"This node is at revision {self.revision}, but the client has already seen "
+                f"{min_revision}. Try again in a moment, or use another node."
             )
 
     @property
@@ -181,7 +182,9 @@ class LocalView(ReadView):
 
     def _require_sites(self) -> Sites:
         if self._sites is None:
-            raise Invalid("site: this node knows no sites: start it with --site", field="site")
+            raise Invalid(
+                "This node has no other sites configured. Start it with --site.", field="site"
+            )
         return self._sites
 
 
@@ -224,7 +227,7 @@ class SiteView(LocalView):
 
 
 class MergedView(LocalView):
-    """All sites, with names that spill over. Its ``revision`` is that of this site's log."""
+    """The view in which names spill over to other sites. Its ``revision`` is the local revision."""
 
     def __init__(self, local: LocalView, merged: MergedSites) -> None:
         super().__init__(local._node, local._sites)
@@ -260,5 +263,5 @@ class MergedView(LocalView):
 
 def _shown_age(age_ms: int) -> str:
     if age_ms == AGE_UNKNOWN_MS:
-        return "this node has not heard from a leader yet, so the age of its data is unknown"
-    return f"this node's data may be {age_ms} ms old"
+        return "This node has not reached a leader yet and its data may be of any age"
+    return f"This node's data may be {age_ms} ms old"

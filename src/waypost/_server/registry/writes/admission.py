@@ -1,11 +1,11 @@
-"""Refuses requests when a node is overloaded, the least important ones first.
+"""Shed load by rejecting the least important requests first.
 
-Deregistrations have priority over registrations, then come watches, then lists.  Each kind is
-admitted while the commands that wait for their answer take less than its share of the limits.  A
-renewal is always admitted, because it only stores the time.
+The priority order is deregistrations, registrations, watches and lists. Each kind is admitted while
+the pending commands use less than that kind's share of the limits. Renewals are always admitted,
+because they only update a timestamp.
 
-Backups are limited, too: each keeps the state of one moment, so what changes during it is in memory
-twice.
+Concurrent backups are also limited. Each backup pins the state at its start, so data that changes
+during the backup is held in memory twice.
 """
 
 from typing import Final, Literal
@@ -13,8 +13,13 @@ from typing import Final, Literal
 from waypost.errors import Overloaded
 
 COMMANDS_WAITING_MAX: Final = 65_536
+"""The maximum number of pending commands. It absorbs a mass registration but bounds queueing delay.
+"""
 BYTES_WAITING_MAX: Final = 64 << 20
+"""The maximum total size of pending commands, which bounds the write queue's memory."""
 BACKUPS_MAX: Final = 2
+"""The maximum number of concurrent backups. Two allow for overlap while bounding the extra memory.
+"""
 
 Kind = Literal["deregister", "register", "watch", "list"]
 _SHARE: Final[dict[Kind, float]] = {
@@ -23,10 +28,14 @@ _SHARE: Final[dict[Kind, float]] = {
     "watch": 0.6,
     "list": 0.5,
 }
+"""The queue utilization at which each kind of request is rejected.
+
+Deregistrations are rejected last, because losing one sends traffic to a stopped instance.
+"""
 
 
 class Admission:
-    """Refuses requests while too many commands wait."""
+    """Rejects requests while too many commands are pending."""
 
     def __init__(
         self,
@@ -40,20 +49,21 @@ class Admission:
         self.shed: dict[Kind, int] = dict.fromkeys(_SHARE, 0)
 
     def admit(self, kind: Kind, commands: int, size: int) -> None:
-        """Raise ``Overloaded`` if too many commands or bytes wait for a request of this kind."""
+        """Raise ``Overloaded`` if the pending commands or bytes exceed the limit for ``kind``."""
         commands_max, bytes_max = self._limits[kind]
         if commands < commands_max and size < bytes_max:
             return
         self.shed[kind] += 1
         raise Overloaded(
-            f"{commands} commands ({size >> 10} KiB) are waiting, and the limit for a {kind} is "
-            f"{commands_max} ({bytes_max >> 10} KiB): send it again after retry_after",
+            f"The node has {commands} pending commands ({size >> 10} KiB), and the limit for "
+            f"{kind} requests is {commands_max} ({bytes_max >> 10} KiB). Try again after the "
+            "delay in retry_after.",
             retry_after=0.1 if kind == "deregister" else 1.0,
         )
 
 
 class Backups:
-    """The backups that clients are reading from this node, at any door."""
+    """Counts the backups that clients are downloading from this node, across all APIs."""
 
     __slots__ = ("open",)
 
@@ -61,10 +71,10 @@ class Backups:
         self.open = 0
 
     def admit(self) -> None:
-        """Raise ``Overloaded`` unless one more backup may begin."""
+        """Raise ``Overloaded`` if the maximum number of backups is already in progress."""
         if self.open >= BACKUPS_MAX:
             raise Overloaded(
-                f"{self.open} snapshots are being read from this node, which is the limit: wait "
-                "for them, or ask another node",
+                f"This node is already sending {self.open} snapshots, which is the limit. Wait "
+                "for one to finish, or use another node.",
                 retry_after=5.0,
             )

@@ -1,17 +1,18 @@
-"""Cluster time: the clock of the log, in milliseconds, which the leader advances.
+"""Cluster time, the millisecond clock with which the leader stamps log entries.
 
-It continues from the highest stamp that was applied, by the time that passes on the leader's
-monotonic clock.  Clocks of two machines are therefore never compared, and cluster time never goes
-back.  It stands still while there is no leader, so an outage ends no lease.  The offset is taken
-once, when a leader begins: if it were taken at every apply, cluster time would lag by the
-replication delay each time.
+Cluster time continues from the highest applied timestamp and advances with the leader's monotonic
+clock. The clocks of different machines are therefore never compared, and cluster time never
+decreases. It pauses while there is no leader, so an outage does not expire leases.
+
+The offset is computed once, when a node becomes the leader. Recomputing it for each applied entry
+would lose one replication delay every time.
 """
 
 
 class ClusterTime:
-    """The stamps of one leader.
+    """The source of timestamps for one leader.
 
-    Invariant: ``stamp`` never decreases, even if its argument does.
+    Invariant: The result of ``stamp`` never decreases, even if its argument does.
     """
 
     __slots__ = ("_base_ms", "_highest_ms", "_since_ns")
@@ -22,7 +23,7 @@ class ClusterTime:
         self._highest_ms = highest_applied_ms
 
     def stamp(self, now_ns: int) -> int:
-        """Cluster time at ``now_ns`` of this process's monotonic clock."""
+        """Convert a time on this process's monotonic clock to cluster time."""
         stamp = self._base_ms + (now_ns - self._since_ns) // 1_000_000
         self._highest_ms = max(self._highest_ms, stamp)
         return self._highest_ms

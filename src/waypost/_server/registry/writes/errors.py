@@ -1,4 +1,4 @@
-"""Turns failures of the log and refusals of the catalog into errors for clients."""
+"""Convert log failures and rejected commands into client errors."""
 
 import msgspec
 
@@ -15,38 +15,38 @@ from waypost.errors import (
 
 
 def refusal(failure: BaseException | None, *, is_writable: bool, is_in_doubt: bool) -> WaypostError:
-    """The error for a write or a read that the log refused."""
+    """Build the error for a write or read that the log rejected."""
     if failure is not None:
         return TimedOut(
-            f"this node stopped ({failure}); the change may or may not survive: "
-            "ask again after the restart"
+            f"This node has stopped ({failure}), and the change may or may not have been saved. "
+            "Check the state after the node restarts."
         )
     if is_in_doubt:
-        return TimedOut("the change may still be applied: check the state before retrying")
+        return TimedOut("The change may still be applied. Check the state before retrying.")
     if not is_writable:
         return ReadOnly(
-            "the node's disk is full, so it only answers reads: free space on the file system "
-            "of its data directory"
+            "The node's disk is full, so it only serves reads. Free up space on the file system "
+            "of its data directory."
         )
-    return Unavailable("the log takes no writes right now: retry in a moment")
+    return Unavailable("The log is not accepting writes right now. Try again in a moment.")
 
 
 def unapplied(applied: int, error: Exception) -> WaypostError:
-    """The error of a node that cannot apply the entry after ``applied``."""
+    """Build the error for a node that cannot apply the entry after index ``applied``."""
     if isinstance(error, msgspec.MsgspecError):
         return CorruptData(
-            f"entry {applied + 1} of the log cannot be read ({error}): a newer version wrote it; "
-            "upgrade this node, and it goes on from there"
+            f"Log entry {applied + 1} cannot be decoded ({error}) because a newer version wrote "
+            "it. Upgrade this node, and it will resume from that entry."
         )
     return CorruptData(
-        f"entry {applied + 1} of the log could not be applied ({error!r}): this is a bug; keep the "
-        "data directory, and report it with this line"
+        f"Log entry {applied + 1} could not be applied ({error!r}). This is a bug. Keep the data "
+        "directory, and include this message in a bug report."
     )
 
 
 def unwrap(outcome: Outcome) -> int:
-    """Return what a command yielded, or raise the error of its refusal."""
+    """Return a command's result, or raise the corresponding error if it was rejected."""
     if isinstance(outcome, Refused):
         raise ERRORS_BY_CODE.get(outcome.code, Rejected)(outcome.message)
-    assert isinstance(outcome, int), "only a transaction yields bytes"
+    assert isinstance(outcome, int), "only a transaction may return bytes"
     return outcome

@@ -1,18 +1,18 @@
-"""Forwards the writes of a follower to the leader, and brings back their outcomes.
+"""Forward a follower's writes to the leader and deliver their outcomes.
 
-All writes that the doors offer in one turn of the event loop leave as one ``Forward`` frame, in the
-bytes that the doors have encoded.  The leader adds them to its open batch.  Once they are
-committed, it returns their index and their outcomes.  The follower answers its clients after it has
-applied that index itself, so that their next read includes what they wrote.
+All writes from one event loop iteration are sent as one ``Forward`` frame, without re-encoding. The
+leader adds them to its open batch and returns their index and outcomes once they are committed. The
+follower responds to its clients only after it has applied that index, so clients read their own
+writes.
 
-If the leader is lost, writes with an origin are forwarded to the next leader.  They take effect
-once, because a repeated write is recognised by its origin.  The outcome of the other writes is
-unknown, and their owners are told so.  If no leader appears in time, so are the owners of those
-that were to be repeated.
+If the leader is lost, writes that have an origin (a client id and sequence number) are forwarded to
+the next leader. They take effect only once, because the origin identifies duplicates. Other writes
+fail with an unknown outcome. Retried writes fail in the same way if no leader appears in time.
 
-Invariants: every offered write gets exactly one ``answered`` or ``failed``.  It waits at most
-``HOLD_NS`` for a leader and ``RESPONSE_TIMEOUT_NS`` for its answer, not counting time in which this
-node was stalled.  Admission limits how much waits, and ``UNDER_WAY_MAX`` how much is on its way.
+Invariants: Every write gets exactly one ``completed`` or ``failed`` call. A write waits at most
+``HOLD_NS`` for a leader and ``RESPONSE_TIMEOUT_NS`` for a response, excluding time during which
+this node was stalled. Admission control limits the queued writes, and ``UNDER_WAY_MAX`` limits the
+frames in flight.
 """
 
 import heapq
@@ -33,18 +33,36 @@ from waypost._server.transport.peer_frames import (
 from waypost.errors import ERRORS_BY_CODE, TimedOut, Unavailable, WaypostError
 
 HOLD_NS: Final = 3_000_000_000
+"""How long a write waits for a leader.
+
+This spans several elections but ends before the overall write timeout.
+"""
 RESPONSE_TIMEOUT_NS: Final = 2_000_000_000
+"""How long to wait for the leader's response.
+
+A healthy commit is much faster, so the frame is then presumed lost.
+"""
 STALL_NS: Final = 500_000_000
-"""If a tick comes later than this, this node was stalled and could not read answers."""
+"""A longer gap between ticks means that this node was stalled and could not read responses.
+
+The value is ten times the tick interval, so normal jitter does not count.
+"""
 UNDER_WAY_MAX: Final = 16
+"""The maximum number of frames in flight.
+
+At ``PART_BYTES_MAX`` each, one follower can fill at most half of the leader's queue for forwarded
+writes.
+"""
 PARTS_MAX: Final = 2_048
+"""The maximum number of writes per frame, so that decoding a frame does not stall the leader."""
 PART_BYTES_MAX: Final = 1 << 20
+"""The maximum payload of a frame. It matches the size limit of one log entry."""
 
 Send = Callable[[int, int, bytes], bool]
 
 
 class _Sent:
-    """Writes on their way to a leader."""
+    """A batch of writes that was sent to a leader and awaits a response."""
 
     __slots__ = ("leader", "proposal", "sent_ns", "since_ns")
 
@@ -56,7 +74,7 @@ class _Sent:
 
 
 class Forwarding:
-    """The writes of this node's own doors while another node leads."""
+    """The queue of this node's writes while another node is the leader."""
 
     def __init__(self, send: Send, clock: Callable[[], int]) -> None:
         self.send = send
@@ -66,9 +84,9 @@ class Forwarding:
         self._sent: dict[int, _Sent] = {}
         self._committed: list[tuple[int, int, Proposal, Forwarded]] = []
         self._uncertain: set[Origin] = set()
-        """Waiting writes that an earlier leader may have committed."""
-        # The leader may still answer writes that an earlier process of this node forwarded, so this
-        # process uses other tokens.
+        """The origins of queued writes that a previous leader may already have committed."""
+        # Start from the clock to avoid reusing request ids. The leader may still respond to writes
+        # that this node forwarded before it restarted.
         self._last_request_id = clock()
         self._ticked_ns = clock()
         self.waiting_commands = 0
@@ -76,12 +94,12 @@ class Forwarding:
 
     @property
     def has_open(self) -> bool:
-        """Whether any write waits to be forwarded."""
+        """Whether any write is waiting to be forwarded."""
         return bool(self._open.items)
 
     @property
     def has_waiting(self) -> bool:
-        """Whether any write waits that this node could append itself if it led."""
+        """Whether any write is unsent or still awaits the leader's response."""
         return bool(self._open.items or self._sent)
 
     def offer(
@@ -100,7 +118,7 @@ class Forwarding:
         self.waiting_bytes += len(part)
 
     def flush(self, leader: int) -> None:
-        """Send the waiting writes to the leader, as many as may be on their way."""
+        """Send queued writes to the leader, up to the limit of frames in flight."""
         while leader and self._open.items and len(self._sent) < UNDER_WAY_MAX:
             proposal = self._open
             self._open = proposal.cut(PART_BYTES_MAX, PARTS_MAX)
@@ -115,13 +133,13 @@ class Forwarding:
             now = self._clock()
             self._sent[self._last_request_id] = _Sent(leader, proposal, self._since_ns, now)
 
-    # Answers of the leader
+    # Responses from the leader
 
     def forwarded(self, message: Forwarded, applied: int) -> None:
-        """The leader has committed one of our batches."""
+        """Handle a committed batch. Its writes complete once this node has applied the entry."""
         sent = self._sent.pop(message.request_id, None)
         if sent is None:
-            return  # it was given up or answered before
+            return  # The batch has already timed out or completed.
         if message.index <= applied:
             self._respond(sent.proposal, message)
         else:
@@ -129,7 +147,7 @@ class Forwarding:
             heapq.heappush(self._committed, entry)
 
     def forward_failed(self, message: ForwardFailed) -> None:
-        """The leader has refused one of our batches, or does not know its outcome."""
+        """Retry or fail a batch that the leader rejected or could not confirm."""
         sent = self._sent.pop(message.request_id, None)
         if sent is None:
             return
@@ -142,23 +160,23 @@ class Forwarding:
             self._fail(sent.proposal, kind(message.message))
 
     def applied(self, index: int) -> None:
-        """This node has applied everything up to ``index``."""
+        """Complete the committed writes up to ``index``, which this node has now applied."""
         committed = self._committed
         while committed and committed[0][0] <= index:
             _, _, proposal, message = heapq.heappop(committed)
             self._respond(proposal, message)
 
-    # When the leader is lost
+    # Leader changes and timeouts
 
     def leader_lost(self, but: int = 0) -> None:
-        """Repeat or fail what was sent to a former leader, that is any ``but`` this one."""
+        """Retry or fail the writes that were sent to any leader other than ``but``."""
         for request_id, sent in list(self._sent.items()):
             if sent.leader != but:
                 del self._sent[request_id]
                 self._repeat_or_fail(sent)
 
     def tick(self, now_ns: int, leader: int) -> None:
-        """Give up writes that have waited too long, and send those that can be sent now."""
+        """Handle the writes that have timed out, and send the queued writes."""
         stall_ns, self._ticked_ns = now_ns - self._ticked_ns, now_ns
         if stall_ns > STALL_NS:
             self._since_ns += stall_ns
@@ -176,25 +194,25 @@ class Forwarding:
             self._uncertain.clear()
 
     def take_all(self) -> Proposal:
-        """Return every waiting write, because this node leads now."""
+        """Remove and return all unsent and retryable writes after this node becomes the leader."""
         self.leader_lost()
         return self.take_open()
 
     def take_open(self) -> Proposal:
-        """Return the writes that were not sent yet."""
+        """Remove and return the writes that have not been sent yet."""
         waiting, self._open = self._open, Proposal()
         self._uncount(waiting)
         return waiting
 
     def take_back(self, proposal: Proposal) -> None:
-        """Queue writes that this node could not append, and that are certainly not in the log."""
+        """Queue writes that this node failed to append and that are safe to retry."""
         commands, size = proposal.size
         self.waiting_commands += commands
         self.waiting_bytes += size
         self._requeue(proposal, self._clock())
 
     def refuse_all(self, error: WaypostError) -> None:
-        """Fail every waiting write, because the node stops."""
+        """Fail all pending writes when the node stops."""
         waiting = [sent.proposal for sent in self._sent.values()]
         waiting += [entry[2] for entry in self._committed]
         waiting.append(self._open)
@@ -205,33 +223,33 @@ class Forwarding:
             self._fail(proposal, error)
 
     def _give_up(self) -> None:
-        """Fail the waiting writes because no leader took them.
+        """Fail the queued writes because no leader accepted them in time.
 
-        A write that was never sent has certainly not been applied.  One that was sent to an earlier
-        leader may have been.
+        A write that was never sent fails with ``Unavailable``. A write that was sent to a previous
+        leader may have been applied, so it fails with ``TimedOut``.
         """
         waiting, self._open = self._open, Proposal()
         uncertain, unsent = Proposal(), Proposal()
         for item in waiting.items:
             (uncertain if item[4] in self._uncertain else unsent).items.append(item)
-        no_leader = f"no leader took the change within {HOLD_NS / 1e9:g} s"
-        advice = "a majority of the members must reach each other"
+        no_leader = f"No leader accepted the change within {HOLD_NS / 1e9:g} s"
+        advice = "Make sure that a majority of the members can reach each other"
         self._fail(
             unsent,
             Unavailable(
-                f"{no_leader}, so it was not applied: {advice}; try again, or ask another node"
+                f"{no_leader}, so it was not applied. {advice}, then try again or use another node."
             ),
         )
         self._fail(
             uncertain,
             TimedOut(
-                f"{no_leader} after the last leader was lost, which may have applied it: {advice}; "
-                "check the state before sending it again"
+                f"{no_leader}, but the previous leader may have applied it. {advice}, and check "
+                "the state before retrying."
             ),
         )
 
     def _repeat_or_fail(self, sent: _Sent) -> None:
-        """Repeat the writes that have an origin; the outcome of the others stays unknown."""
+        """Requeue the writes that have an origin, and fail the others with an unknown outcome."""
         uncertain, repeatable = Proposal(), Proposal()
         proposal = sent.proposal
         for item in proposal.items:
@@ -243,8 +261,8 @@ class Forwarding:
             self._fail(
                 uncertain,
                 TimedOut(
-                    "the leader was lost before it answered, and the change may still be "
-                    "applied: check the state before sending it again"
+                    "The leader was lost before it responded, and the change may still be "
+                    "applied. Check the state before retrying."
                 ),
             )
 
@@ -253,7 +271,7 @@ class Forwarding:
         self._put_first(proposal)
 
     def _put_first(self, proposal: Proposal) -> None:
-        """Put these writes before those that wait."""
+        """Move a proposal's writes to the front of the queue."""
         proposal.items += self._open.items
         self._open = proposal
 
@@ -275,7 +293,7 @@ class Forwarding:
 
 
 class RemoteOwner:
-    """Collects the outcomes of the writes in one ``Forward``, and answers the node that sent it."""
+    """Collects the outcomes of one ``Forward`` frame and sends them back to the follower."""
 
     __slots__ = ("_index", "_missing", "_outcomes", "_request_id", "_revisions", "_send", "_src")
 
@@ -302,7 +320,7 @@ class RemoteOwner:
             self._send(self._src, FORWARDED, peer_frames.encode(done))
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        """The batch was refused, or one of its parts failed: the whole batch counts as failed."""
+        """Report the whole batch as failed if any of its writes fails."""
         if self._missing >= 0:
             self._missing = -1
             failed = ForwardFailed(self._request_id, error.code, error.message)

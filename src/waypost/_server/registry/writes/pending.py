@@ -1,6 +1,6 @@
-"""Gives a future to each write that a task awaits, and fails it if the log takes too long.
+"""Provide a future for each awaited write, and fail it if the commit times out.
 
-All writes share one timer: one for each would cost more than the rest of a small write.
+All writes share one timer, because a timer per write would cost more than a small write itself.
 """
 
 import asyncio
@@ -11,20 +11,21 @@ from waypost._protocol.wire import Outcomes
 from waypost.errors import TimedOut, WaypostError
 
 WRITE_TIMEOUT_S: Final = 5.0
+"""The overall timeout for a write. It covers the wait for a leader plus one forwarding attempt."""
 
 
 class AwaitedWrites:
-    """The owner of all such writes of one node."""
+    """The ``Owner`` of all writes that tasks on this node await."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, tuple[float, asyncio.Future[Outcomes]]] = {}
-        """Deadlines and futures by ticket, the oldest first."""
+        """The deadline and future of each write by request id, oldest first."""
         self._last_request_id = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def expect(self) -> tuple[int, "asyncio.Future[Outcomes]"]:
-        """Return the ticket to offer a write with, and the future that gets its outcomes."""
+        """Return a new request id and the future that will receive the write's outcomes."""
         self._last_request_id += 1
         future: asyncio.Future[Outcomes] = self._loop.create_future()
         self._waiting[self._last_request_id] = self._loop.time() + WRITE_TIMEOUT_S, future
@@ -48,5 +49,8 @@ class AwaitedWrites:
             if deadline_s > self._loop.time():
                 self._timer = self._loop.call_at(deadline_s, self._give_up)
                 return
-            why = f"not committed within {WRITE_TIMEOUT_S:g} s, and it may still be"
-            self.failed(request_id, TimedOut(f"{why}: check the state before sending it again"))
+            why = (
+                f"The change was not committed within {WRITE_TIMEOUT_S:g} s but may still be "
+                "applied."
+            )
+            self.failed(request_id, TimedOut(f"{why} Check the state before retrying."))

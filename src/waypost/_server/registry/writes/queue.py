@@ -1,11 +1,11 @@
-"""Queues writes: in the open batch if this node may append to the log, otherwise for the leader.
+"""Route writes to the open batch if this node may append, and to the leader otherwise.
 
-The open batch is appended as soon as no earlier one is on its way to the disk; until then it
-grows.  When the leader changes, the waiting writes move with it.  A write that is certainly not in
-the log is offered again.  One that may be in the log is offered again only if it has an origin,
-because then it takes effect once.
+The open batch grows while the previous batch is being written to disk, and is appended as soon as
+that write finishes. Pending writes are rerouted when the leader changes. A write that definitely
+did not reach the log is retried. A write with an unknown outcome is retried only if it has an
+origin, which guarantees that it takes effect once.
 
-Invariant: every offered write gets exactly one ``answered`` or ``failed``.
+Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 """
 
 from collections.abc import Callable
@@ -23,12 +23,16 @@ from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
 from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
 
 RETRY_S: Final = 0.005
+"""The delay before rejected writes are retried. It avoids a busy loop but adds little latency."""
 FORWARDED_BYTES_MAX: Final = 32 << 20
-"""If more than this waits at the leader, it refuses the writes of other nodes."""
+"""The queue size above which the leader rejects forwarded writes.
+
+It is half of the admission limit, which leaves room for the leader's own clients.
+"""
 
 
 class WriteQueue:
-    """The writes of one node that have not been answered yet."""
+    """The pending writes of one node."""
 
     def __init__(
         self,
@@ -39,7 +43,7 @@ class WriteQueue:
     ) -> None:
         self.forwarding = Forwarding(_no_connection, clock)
         self.failure: WaypostError | None = None
-        """Why this node takes no more writes."""
+        """The error that all further writes fail with, or None while the node accepts writes."""
         self.leads = False
         self.leader_nid = 0
         self._replica = replica
@@ -52,7 +56,7 @@ class WriteQueue:
         self._timers = timers
 
     def waiting(self) -> tuple[int, int]:
-        """How many commands and bytes have not been answered yet."""
+        """Return the number of pending commands and their total size in bytes."""
         replica, forwarding = self._replica, self.forwarding
         return (
             replica.waiting_commands + forwarding.waiting_commands,
@@ -68,9 +72,9 @@ class WriteQueue:
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
-        """Queue a write, whose outcome ``owner`` is told; ``part`` is the encoded ``commands``.
+        """Queue a write and report its outcome to ``owner``. ``part`` is ``commands`` encoded.
 
-        A write with an origin takes effect once, however often and wherever it is offered.
+        A write with an origin takes effect only once, even if it is resubmitted on another node.
         """
         if self.failure is not None:
             owner.failed(request_id, self.failure)
@@ -83,7 +87,7 @@ class WriteQueue:
             self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Append or forward what waits at the end of this turn of the event loop."""
+        """Schedule a flush for the end of this event loop iteration, if there is work to do."""
         log = self._log
         if self._is_flush_due or log is None:
             return
@@ -96,7 +100,7 @@ class WriteQueue:
             self._timers.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Append or forward what waits, if that is possible."""
+        """Append or forward the queued writes, if possible."""
         self._is_flush_due = False
         log = self._log
         if log is None:
@@ -108,21 +112,21 @@ class WriteQueue:
             log.append(payload, batch_id)
 
     def cluster_ms(self, now_ns: int) -> int:
-        """The cluster time, which continues from the highest stamp that was applied here."""
+        """Return the cluster time, continuing from the highest timestamp applied on this node."""
         applied_ms = self._replica.catalog.now_ms
         if self._time is None or applied_ms > self._time.stamp(now_ns):
             self._time = ClusterTime(applied_ms or self._wall_ms(), now_ns)
         return self._time.stamp(now_ns)
 
     def changed(self, log: OrderedLog) -> bool:
-        """Move the waiting writes to where they can be taken; True if this node begins to lead."""
+        """Reroute pending writes after a leader change. Return True if this node became leader."""
         self._log = log
         replica, forwarding = self._replica, self.forwarding
         before = self.leads, self.leader_nid
         led, self.leads = self.leads, log.can_append
         leader = log.leader_nid
-        # On an etcd every node writes and none leads.  A former leader is still up, and answers the
-        # writes that were forwarded to it.
+        # On etcd, every node appends and there is no leader. The previous leader is still running
+        # and will respond to the writes that were forwarded to it.
         every_node_appends = self.leads and not leader
         if led and not self.leads and replica.has_open_batch:
             forwarding.take_back(replica.take_open())
@@ -140,17 +144,17 @@ class WriteQueue:
         return self.leads and leader != 0 and before != (True, leader)
 
     def settled(self) -> None:
-        """The engine can take the next batch."""
+        """Complete the applied forwarded writes, and schedule the next batch."""
         self.forwarding.applied(self._replica.catalog.revision)
         if not self._is_flush_due:
             self.flush_soon()
 
     def tick(self, now_ns: int) -> None:
-        """Give up writes that have waited too long for a leader."""
+        """Time out the forwarded writes that have waited too long."""
         self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
 
     def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
-        """The log refused the batch ``token``; unless ``is_certain``, it may still be applied."""
+        """Retry or fail a rejected batch. Unless ``is_certain``, it may still be applied."""
         is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
         if self.failure is None and is_for_another:
             self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
@@ -158,7 +162,7 @@ class WriteQueue:
             self._replica.refused(batch_id, error)
 
     def _retry_later(self, proposal: Proposal, error: WaypostError, *, is_certain: bool) -> None:
-        """Send the writes to the present leader if they may be repeated, and fail the others."""
+        """Requeue the writes that are safe to retry, and fail the others."""
         repeatable = Proposal()
         for item in proposal.items:
             _, _, owner, request_id, origin, _ = item
@@ -168,8 +172,8 @@ class WriteQueue:
                 repeatable.items.append(item)
         if repeatable.items:
             self.forwarding.take_back(repeatable)
-            # One timer for all refused batches.  With one timer each, every timer would send all
-            # waiting writes, whose refusals would start yet more timers.
+            # Use one timer for all rejected batches. With a timer per batch, each timer would
+            # resend all pending writes, and their rejections would start even more timers.
             if not self._is_retry_due:
                 self._is_retry_due = True
                 self._timers.call_later(RETRY_S, self._retry)
@@ -180,7 +184,7 @@ class WriteQueue:
             self.changed(self._log)
 
     def take(self, src: int, kind: int, body: bytes) -> None:
-        """Handle a frame of another node: writes that it forwards, or the outcome of ours."""
+        """Handle a peer frame that contains forwarded writes or their outcomes."""
         forwarding, replica = self.forwarding, self._replica
         if kind == FORWARD:
             self._take_forward(src, peer_frames.decode_forward(body))
@@ -191,14 +195,17 @@ class WriteQueue:
             forwarding.forward_failed(peer_frames.decode_forward_failed(body))
 
     def _take_forward(self, src: int, message: Forward) -> None:
-        """Put writes that another node forwarded into the open batch, or refuse them."""
+        """Add a follower's writes to the open batch, or reject them."""
         owner = RemoteOwner(self.forwarding.send, src, message.request_id, len(message.parts))
         waiting_bytes = self._replica.waiting_bytes
         if self._log is None or not self._log.can_append:
-            owner.failed(0, Unavailable("this node does not lead"))
+            owner.failed(0, Unavailable("This node is not the leader."))
             return
         if waiting_bytes > FORWARDED_BYTES_MAX:
-            why = f"{waiting_bytes >> 10} KiB of writes wait at the leader: retry in a moment"
+            why = (
+                f"The leader has {waiting_bytes >> 10} KiB of pending writes. Try again in a "
+                "moment."
+            )
             owner.failed(0, Overloaded(why))
             return
         origins = message.origins or [None] * len(message.parts)
@@ -209,12 +216,12 @@ class WriteQueue:
             self.offer(part, its_commands, owner, number, origin, protocol)
 
     def _read(self, part: bytes) -> Commands:
-        """Raise an error for bytes that are no commands: in the log they would stop every node."""
+        """Validate a forwarded write, because malformed bytes in the log would stop every node."""
         count = speedups.extension.count(part) if self._replica.catalog.is_compiled else 0
         return range(count) if count else commands_of(part)
 
     def refuse_all(self, error: WaypostError) -> None:
-        """Fail everything that waits, and everything that comes."""
+        """Fail all pending and future writes."""
         self.failure = error
         self._replica.refuse_all(error)
         self.forwarding.refuse_all(error)

@@ -1,13 +1,12 @@
-"""Applies committed writes to the catalog, and answers those who offered them.
+"""Apply committed writes to the catalog and deliver the outcomes to their owners.
 
-A door encodes a write once, and offers it to the open batch together with its commands.  The batch
-grows while an earlier one is on its way, and then becomes one log entry.  When that entry is
-committed, this node applies the commands or bytes that it still has, and the others read them from
-the entry.  Answers are matched by their position in the batch, which saves a future for each
-command.
+An API encodes a write once and adds both the bytes and the commands to the open batch. The batch
+grows while the previous one is in flight, and then becomes one log entry. When the entry is
+committed, this node applies its in-memory copy, while other nodes decode the entry. Outcomes are
+matched to writes by position, which avoids a future per command.
 
-Invariants: every offered ticket gets exactly one ``answered`` or ``failed``.  Entries are applied
-in the order of their indexes, each once.  Nothing follows a transaction in its entry.
+Invariants: Every write gets exactly one ``completed`` or ``failed`` call. Each entry is applied
+exactly once, in index order. A transaction is always the last write in its entry.
 """
 
 from bisect import bisect
@@ -32,33 +31,40 @@ from waypost.errors import WaypostError
 from waypost.model import Revision
 
 BATCH_BYTES_MAX: Final = 1 << 20
-"""Limit for one entry, unless a single write is larger; the rest goes into the next entry."""
+"""The size limit of a log entry, which bounds the time to replicate and apply one entry.
+
+Writes that do not fit go into the next entry. A single larger write gets an entry of its own.
+"""
 
 
 class Owner(Protocol):
-    """Offers writes, and receives their outcomes."""
+    """The submitter of a write, which receives its outcome."""
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """The write was committed at ``revision``; there is one outcome for each command.
+        """Handle a write that was committed at ``revision``, with one outcome per command.
 
-        A write that was repeated has the revision and the outcomes of the first time.
+        A duplicate write receives the revision and outcomes of the original.
         """
         ...
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """The write was refused (``Unavailable``), or its outcome is unknown (``TimedOut``)."""
+        """Handle a rejection (``Unavailable``) or an unknown outcome (``TimedOut``)."""
         ...
 
 
 Commands = list[Command] | range
-"""The commands of a write, or only their numbers if the compiled part has found them plain."""
+"""The commands of a write, or a range of the same length if the compiled extension can apply them
+without decoding them in Python.
+"""
 Item = tuple[bytes, Commands, Owner, int, Origin | None, str]
-"""One offered write: its bytes, its commands, its owner, the owner's ticket, its origin, and the
-door that it came by.  It is a tuple because nothing else is as cheap to make and to take apart."""
+"""One queued write: its bytes, commands, owner, request id, origin and protocol.
+
+A plain tuple is the cheapest type to create and unpack on this hot path.
+"""
 
 
 class Proposal:
-    """The writes of one batch, open or on its way."""
+    """The writes of one open or in-flight batch."""
 
     __slots__ = ("items",)
 
@@ -75,18 +81,18 @@ class Proposal:
 
     @property
     def origins(self) -> list[Origin | None]:
-        """One for each write, or empty if no write has one."""
+        """The origin of each write, or an empty list if no write has an origin."""
         origins = list(map(itemgetter(4), self.items))
         return origins if any(origins) else []
 
     @property
     def protocols(self) -> list[str]:
-        """One for each write, or empty if no write came by one."""
+        """The protocol of each write, or an empty list if no write has a protocol."""
         protocols = list(map(itemgetter(5), self.items))
         return protocols if any(protocols) else []
 
     def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
-        """Keep at least one write and at most ``size_max`` bytes, and return the rest."""
+        """Keep the writes that fit the limits (at least one), and return the rest."""
         sizes = list(accumulate(map(len, map(itemgetter(0), islice(self.items, count_max)))))
         count = max(1, bisect(sizes, size_max))
         rest = Proposal()
@@ -95,28 +101,28 @@ class Proposal:
 
     @property
     def size(self) -> tuple[int, int]:
-        """The number of commands, and of their bytes."""
+        """The number of commands and their total size in bytes."""
         return sum(map(len, self.commands)), sum(map(len, self.parts))
 
     def completed(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
-        """Tell the owner of each write its outcome."""
+        """Deliver each write's outcomes to its owner."""
         for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
             _, _, owner, request_id, _, _ = item
             owner.completed(request_id, revision, came)
 
     def failed(self, error: WaypostError) -> None:
-        """Tell the owner of each write that it failed."""
+        """Deliver an error to the owner of each write."""
         for _, _, owner, request_id, _, _ in self.items:
             owner.failed(request_id, error)
 
 
 class Replica:
-    """The catalog and the writes that wait to be applied to it."""
+    """The catalog and the writes that are waiting to be applied to it."""
 
     def __init__(self, catalog: Catalog) -> None:
         self.catalog = catalog
         self.waiting_commands = 0
-        """Commands that were offered and not answered yet; admission limits them."""
+        """The number of pending commands, which admission control limits."""
         self.waiting_bytes = 0
         self._open = Proposal()
         self._sealed: dict[int, tuple[Proposal, LogBatch]] = {}
@@ -124,7 +130,7 @@ class Replica:
 
     @property
     def has_open_batch(self) -> bool:
-        """Whether any write waits in the open batch."""
+        """Whether the open batch contains any writes."""
         return bool(self._open.items)
 
     def offer(
@@ -136,28 +142,27 @@ class Replica:
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
-        """Add a write to the open batch; ``part`` is the encoded form of ``commands``.
+        """Add a write to the open batch. ``part`` is the encoded form of ``commands``.
 
-        A write with an origin takes effect once, however often and wherever it is offered.
+        A write with an origin takes effect only once, even if it is resubmitted on another node.
         """
         self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
     def seal(self, stamp_ms: int, wall_ms: int = 0) -> tuple[int, bytes]:
-        """Close the open batch, and return its token and the payload of its log entry.
+        """Close the open batch, and return its id and the payload of its log entry.
 
-        ``wall_ms`` is Unix time.
-
-        Writes beyond the limit of one entry stay open, and so does everything after a transaction.
+        ``stamp_ms`` is cluster time, and ``wall_ms`` is Unix time. Writes that exceed the entry
+        size limit or follow a transaction stay in the open batch.
         """
         batch = self._open
-        assert batch.items, "nothing to seal"
+        assert batch.items, "the open batch must not be empty"
         self._open = batch.cut(BATCH_BYTES_MAX, _up_to_a_transaction(batch.commands))
         self._last_batch_id += 1
         encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
         parts: Sequence[Part] = encoded
-        if not self.catalog.is_compiled:  # Python need not decode again what a door has decoded
+        if not self.catalog.is_compiled:  # Reuse the commands that the API already decoded.
             parts = [item[1] if type(item[1]) is list else item[0] for item in batch.items]
         self._sealed[self._last_batch_id] = (
             batch,
@@ -166,9 +171,9 @@ class Replica:
         return self._last_batch_id, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
 
     def committed(self, index: int, payload: bytes | memoryview, batch_id: int) -> Applied:
-        """Apply the entry at ``index``, and answer its owners if this node proposed it.
+        """Apply the entry at ``index``, and complete its writes if this node proposed it.
 
-        ``token`` is 0 for an entry of another node, or from before a restart.
+        ``batch_id`` is 0 for an entry from another node or from before a restart.
         """
         if batch_id == 0:
             return apply_entry(self.catalog, index, decode_batch(payload))
@@ -182,24 +187,24 @@ class Replica:
         return applied
 
     def take_back(self, batch_id: int) -> Proposal:
-        """Return the writes of a batch that is certainly not in the log, without failing them."""
+        """Remove and return the writes of a rejected batch, so that they can be retried."""
         proposal, _ = self._sealed.pop(batch_id)
         self._uncount(proposal)
         return proposal
 
     def take_open(self) -> Proposal:
-        """Return the writes of the open batch."""
+        """Remove and return the writes of the open batch."""
         proposal, self._open = self._open, Proposal()
         self._uncount(proposal)
         return proposal
 
     def refused(self, batch_id: int, error: WaypostError) -> None:
-        """Tell the owners of the batch ``token`` that it failed."""
+        """Fail all writes of a batch."""
         proposal, _ = self._sealed.pop(batch_id)
         self._fail(proposal, error)
 
     def refuse_all(self, error: WaypostError) -> None:
-        """Fail every write that waits, because the node stops."""
+        """Fail all pending writes when the node stops."""
         waiting: Sequence[Proposal] = [p for p, _ in self._sealed.values()] + [self._open]
         self._sealed.clear()
         self._open = Proposal()
@@ -219,11 +224,11 @@ class Replica:
 
 
 def _up_to_a_transaction(parts: list[Commands]) -> int | None:
-    """How many parts there are up to the first transaction; None if there is none.
+    """Return the number of writes through the first transaction, or None if there is none.
 
-    A transaction returns the revisions of the keys that it set, and a client compares with them
-    later.  A revision belongs to a whole entry.  If a later write in that entry set the same key,
-    the comparison would wrongly succeed.
+    A transaction returns the revisions of the keys that it set, and clients use them for
+    compare-and-set. All writes in an entry share one revision, so if a later write in the entry set
+    the same key, the comparison would wrongly succeed.
     """
     kinds = [type(part[-1]) if part else None for part in parts]
     return kinds.index(Transact) + 1 if Transact in kinds else None
