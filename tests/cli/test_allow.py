@@ -119,7 +119,7 @@ def test_data_directory_access_recovers_from_lost_admin_tokens(
             assert world.run("secure", server=key).json["mode"] == "mixed"
         assert world.run("secure", "--enforce", server=key).code == 0
         assert world.run("allow", "ann", "--admin", server=address).code == 4
-        assert "no token may" in world.run("secure", "--back", server=key).err
+        assert "A token is not sufficient" in world.run("secure", "--back", server=key).err
 
         operator = ("--data-dir", str(tmp_path / "data"))
         assert world.run("revoke", "mallory", *operator).code == 0

@@ -61,7 +61,7 @@ class Trio:
                 if is_majority:
                     each.ready = each.line()
                 else:
-                    each.wait_for_error("waiting for")
+                    each.wait_for_error("Waiting for")
             yield running
             for each in running.values():
                 each.process.kill()
@@ -200,7 +200,7 @@ def test_a_directory_in_use_and_one_of_another_cluster_are_refused(
     mixed = world.run("cluster", "recover", trio.data("a"), str(other), "--accept-data-loss")
 
     assert (in_use.code, mixed.code) == (64, 64)
-    assert "stop every node" in in_use.err
+    assert "Stop every node" in in_use.err
     assert "clusters" in mixed.err
 
 

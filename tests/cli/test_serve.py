@@ -89,7 +89,7 @@ def test_a_signal_ends_one_that_waits_for_its_cluster(
 ) -> None:
     arguments = [*waits.format(free_ports(1)[0]).split(), "--data-dir", str(tmp_path / "data")]
     with world.running("serve", *FREE_PORTS[2:], *arguments) as registry:
-        registry.wait_for_error("waiting for")
+        registry.wait_for_error("Waiting for")
         registry.send(number)
         ended = registry.finish()
 

@@ -103,7 +103,7 @@ def test_bootstrap_request_cannot_inject_log_lines(
         host, port = running.native.rsplit(":", 1)
         with socket.create_connection((host, int(port))) as unauthenticated:
             unauthenticated.sendall(encode_frame(BOOTSTRAP, 1, peer_frames.encode(request)))
-            running.wait_for_error("asks for its cluster\n")
+            running.wait_for_error("is joining.\n")
         log = running.stop().err
 
     assert control_characters(log) == []

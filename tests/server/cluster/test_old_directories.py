@@ -75,5 +75,5 @@ async def test_the_identity_of_a_newer_format_is_refused_with_the_way_out(tmp_pa
     written = (path / "identity.json").read_text()
     (path / "identity.json").write_text(written.replace('"format":2', '"format":3'))
 
-    with pytest.raises(CorruptData, match=r"written in format 3, .* upgrade Waypost"):
+    with pytest.raises(CorruptData, match=r"uses format 3, .* Upgrade Waypost"):
         await visit(path, 13, [])

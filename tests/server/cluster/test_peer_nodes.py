@@ -196,7 +196,7 @@ async def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Pat
 async def test_a_name_that_is_no_member_cannot_be_removed(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         follower = await world.follower()
-        with pytest.raises(Invalid, match="'z' is not a member: those are a, b, c"):
+        with pytest.raises(Invalid, match=r"'z' is not a member\. The members are a, b, c"):
             await follower.registry.cluster(ClusterRequest("remove", "z"))
 
 
@@ -227,12 +227,12 @@ async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> No
         leader, gone = await world.leader(), await world.follower()
         name = gone.node.name
         await world.crash(gone)
-        with pytest.raises(Unavailable, match=f"transfer: {name} did not take over"):
+        with pytest.raises(Unavailable, match=f"not transferred to {name}"):
             await leader.registry.cluster(ClusterRequest("transfer", name))
         await register(leader, "after")
 
 
 def test_a_node_that_never_heard_a_leader_says_that_the_age_of_its_data_is_unknown() -> None:
     view = cast("LocalView", SimpleNamespace(age_ms=AGE_UNKNOWN_MS))
-    with pytest.raises(TooStale, match="so the age of its data is unknown"):
+    with pytest.raises(TooStale, match="its data may be of any age"):
         LocalView.require_fresh(view, 100, 0)

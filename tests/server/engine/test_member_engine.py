@@ -98,11 +98,14 @@ async def test_a_failed_fsync_ends_the_node_and_acknowledges_nothing() -> None:
     async with asyncio.timeout(5):
         while not world.failures:
             await asyncio.sleep(0.001)
-    with pytest.raises(TimedOut, match="may or may not survive"):
+    with pytest.raises(TimedOut, match="may or may not have been saved"):
         await write
     with pytest.raises(ReadOnly, match="restart it"):
         await world.register(3)
-    assert world.registry.is_ready() == (False, "the disk is full or failing: reads only")
+    assert world.registry.is_ready() == (
+        False,
+        "The disk is full or failing, so this node is read-only.",
+    )
     assert await world.state() == {"o-1": "1"}
     await world.node.stop()
 
@@ -118,7 +121,7 @@ async def test_an_entry_of_a_newer_version_ends_the_node_before_its_state_is_ano
     async with asyncio.timeout(5):
         while not world.failures:
             await asyncio.sleep(0.001)
-    assert "upgrade this node" in str(world.failures[0])
+    assert "Upgrade this node" in str(world.failures[0])
     with pytest.raises(ReadOnly, match="restart it"):
         await world.register(3)
     assert (await world.state(), world.engine.applied) == ({"o-1": "1"}, revision)
@@ -126,7 +129,7 @@ async def test_an_entry_of_a_newer_version_ends_the_node_before_its_state_is_ano
 
     world.failures.clear()
     await world.open()  # by the same version again
-    assert [f"entry {revision + 1} of the log" in str(each) for each in world.failures] == [True]
+    assert [f"Log entry {revision + 1} " in str(each) for each in world.failures] == [True]
     await world.node.stop()
 
 

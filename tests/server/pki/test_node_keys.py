@@ -95,7 +95,7 @@ async def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Pa
 async def test_a_directory_has_one_secret(tmp_path: Path) -> None:
     await keys_of(tmp_path, "a", generate_cluster_secret())
 
-    with pytest.raises(Invalid, match="another secret"):
+    with pytest.raises(Invalid, match="secret does not match"):
         await keys_of(tmp_path, "a", generate_cluster_secret())
     assert NodeKeys(str(tmp_path / "b"), "b").present is None
 

@@ -107,11 +107,11 @@ async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPat
         second_at = loop.time()
         second = await begun(rounds)
 
-        with pytest.raises(Unavailable, match="no majority"):
+        with pytest.raises(Unavailable, match="No quorum"):
             await first
         assert loop.time() - first_at >= 0.05
         assert not second.done()
-        with pytest.raises(Unavailable, match="no majority"):
+        with pytest.raises(Unavailable, match="No quorum"):
             await second
         assert loop.time() - second_at >= 0.05
         assert request == [-1]

@@ -52,7 +52,7 @@ async def test_a_name_server_that_does_not_answer_keeps_no_node_from_stopping(
             response = tasks.create_task(reachability.test("slow", 1, ""))
         return response.result().why
 
-    assert "did not answer within 1 s" in await main()
+    assert "did not respond within 1 s" in await main()
     assert not names.go_on.is_set()
 
 

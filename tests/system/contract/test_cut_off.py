@@ -136,7 +136,7 @@ async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, servi
         read = (await http.get("/v1/catalog/services")).headers
         listed = (await http.get("/api/v1/services")).json()
 
-    message = f"{name} has heard no majority of the members for "
+    message = f"Node {name} lost quorum "
     assert (status["writable"], status["leader"]) == (False, "")
     assert status["unready_reason"].startswith(message)
     assert status["age_ms"] > 2_000
@@ -152,7 +152,7 @@ async def test_node_without_quorum_reports_it_on_every_api(rough: Cluster, servi
     if node.peers is not None:
         state = await rough.up[name].registry.cluster(ClusterRequest("status"))
         assert state.unready_reason.startswith(message)
-    with pytest.raises(CutOff, match="ask another node"):
+    with pytest.raises(CutOff, match="try another node"):
         await node.freshness.require_majority()
 
 
@@ -211,4 +211,4 @@ def test_the_commands_that_show_a_node_end_with_5_while_it_hears_no_majority(
     for request in command_lines:
         code, unready_reason = run(request)
         assert code == 5
-        assert unready_reason.startswith(f"{name} has heard no majority of the members for ")
+        assert unready_reason.startswith(f"Node {name} lost quorum ")

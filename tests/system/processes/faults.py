@@ -123,7 +123,8 @@ def _print_logs(cluster: ClusterProcesses, fault: str, since: float) -> None:
         lines += [
             f"{line[:24]} {node.name}:{line[24:]}"
             for line in output
-            if line[:23] >= began[:23] and "waypost.server: a read is tried" not in line
+            if line[:23] >= began[:23]
+            and "waypost.server: Retrying a linearizable read" not in line
         ]
     print("\n".join(sorted(lines)), file=sys.stderr)
 

@@ -115,9 +115,9 @@ def by_invites(m: Machines) -> None:
     assert len(m.traffic) > 50_000
     assert not [text for text in (SERVICE, *hidden) if text.encode() in m.traffic]
     in_clear = m.world.run("services", server=line.partition("#")[0])
-    assert "by TLS alone" in in_clear.err
+    assert "only over TLS" in in_clear.err
     eventually(lambda: token_in(line).encode() in m.traffic, "for the tap to see what is in clear")
-    assert "sent in clear by 10.77.0.254" in m.world.run("status", *operator).out
+    assert "sent in plaintext by 10.77.0.254" in m.world.run("status", *operator).out
 
     first.process.terminate()
     logs = [first.finish().err, *(repr(each.stop()) for each in others)]
@@ -184,7 +184,7 @@ def while_it_runs(m: Machines) -> None:
     plain = ["curl", "-sS", "--noproxy", "*", f"http://{m.hosts['b']}:8500/v1/catalog/services"]
     assert SERVICE in subprocess.check_output(plain, text=True)
     refused = m.world.run("secure", "--enforce", *operator)
-    assert "10.77.0.254 comes to b by http without a token" in refused.err, refused
+    assert "10.77.0.254 connects to b over http without a token" in refused.err, refused
 
     assert m.world.run("secure", "--enforce", "--anyway", *operator).json["mode"] == "enforced"
     eventually(lambda: "use https and port 8501" in subprocess.check_output(plain, text=True))

@@ -200,7 +200,7 @@ async def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_
         await world.start("b", "c", seeds=(world.line["a"],), secret_file=file, follows_only=True)
         named, thief = world.up["b"].node, world.up["c"].node
         his = ClusterSecret(generate_cluster_secret())
-        with pytest.raises(Rejected, match="only a member"):
+        with pytest.raises(Rejected, match="Only a member"):
             await thief.peers.call("a", STAGE, wire.encode([his.fingerprint, his.text]))
 
         assert (await administer(a, "rotate-secret", learners=("b",))).sent_to == ["b"]
@@ -249,7 +249,7 @@ async def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path)
         await all_connected(world)
         await world.up.pop("c").stop()
         a = world.up["a"]
-        with pytest.raises(Rejected, match="c cannot take it"):
+        with pytest.raises(Rejected, match="c cannot receive the secret"):
             await administer(a, "rotate-secret")
 
         await administer(a, "rotate-secret", without=("c",))
@@ -298,7 +298,7 @@ async def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed
                 await request_cluster(world.line["a"], wire.ClusterRequest("remove", "c"))
             await world.up["c"].node.barrier()
             assert (await nameless.fault(nameless.request(wire.BACKUP, "default"))).code == "denied"
-            with pytest.raises(Rejected, match="comes to c by native without a token"):
+            with pytest.raises(Rejected, match="connects to c over native without a token"):
                 await administer(a, "enforce")
         await until(lambda: not any(each.node.clients.connections for each in world.up.values()))
 
@@ -312,7 +312,9 @@ async def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed
         await world.start("d", seeds=(world.line["a"],))
         await world.until_they_vote("abcd")
         await world.holds_all("d")
-        with pytest.raises(Rejected, match="d lack"):  # a secret in use is never sent in clear
+        with pytest.raises(
+            Rejected, match="secret is missing on d"
+        ):  # a secret in use is never sent in clear
             await administer(a, "secure")
 
 
@@ -328,7 +330,7 @@ async def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(
             await world.holds_all(name)
             await all_connected(world)
             if name == "b":
-                with pytest.raises(Rejected, match="c lack"):
+                with pytest.raises(Rejected, match="secret is missing on c"):
                     await administer(world.up["a"], "secure", sends_secret=False)
 
         state = await administer(world.up["a"], "secure", sends_secret=False)

@@ -396,7 +396,7 @@ async def test_an_answer_older_than_what_the_client_has_seen_is_refused(world: W
 
     fault = await peer.fault(frame_id)
     assert fault.code == "too-stale"
-    assert "revision 0, and 5 has been seen elsewhere" in fault.message
+    assert "revision 0, but the client has already seen 5" in fault.message
 
 
 async def test_a_linearizable_resolve_sees_every_write_that_was_answered(world: World) -> None:
@@ -471,8 +471,8 @@ async def test_an_instance_that_does_not_listen_is_told_with_its_remedy(world: W
 
     verified = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
     assert not verified.reachable
-    assert "127.0.0.1:1: " in verified.why
-    assert "is it listening" in verified.why
+    assert "Cannot connect to 127.0.0.1:1 " in verified.why
+    assert "the provider is listening" in verified.why
 
 
 @pytest.mark.parametrize("host", ["a..b", "x" * 200, "2001:db8::1%nowhere", "%%%", "-", "."])

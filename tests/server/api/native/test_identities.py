@@ -243,7 +243,7 @@ async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world
     await nobody.allow("ann", Grants(admin=True))
 
     for operation in ("allow", "list", "revoke", "enforce"):
-        with pytest.raises(Denied, match="only an admin"):
+        with pytest.raises(Denied, match="Only an admin"):
             await nobody.request(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
 
     await nobody.peer.register("orders", "o-1")

@@ -88,7 +88,7 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
 
         assert (await by_tls.get("/metrics", headers=BEARER)).status_code == 200
         (warning,) = (await by_tls.get("/api/v1/status", headers=BEARER)).json()["warnings"]
-        assert f"'ann' was sent in clear by {address}" in warning
+        assert f"'ann' was sent in plaintext by {address}" in warning
         assert TOKEN not in warning
         new = sha256_of(token_of(b"n" * 32))
         await there.registry.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))

@@ -312,8 +312,8 @@ def test_without_the_extra_it_says_what_to_install(missing: str) -> None:
     done = serve(f"sys.modules[{missing!r}] = None", "--xds-port", "0")
 
     assert done.returncode == 4
-    assert f"xDS: {missing}" in done.stderr
-    assert "is not installed here: pip install grpcio xds-protos" in done.stderr
+    assert f"The xDS API requires {missing}" in done.stderr
+    assert "is not installed. Run 'pip install grpcio xds-protos'" in done.stderr
 
 
 def test_a_port_that_is_taken_is_named_with_the_option() -> None:

@@ -92,7 +92,7 @@ async def test_in_etcd_leadership_cannot_be_handed_over(
 ) -> None:
     async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
-        with pytest.raises(Invalid, match="transfer: on an etcd nobody leads"):
+        with pytest.raises(Invalid, match="etcd engine has no leader to transfer"):
             await world.nodes["a"].registry.cluster(ClusterRequest("transfer", name))
 
 
@@ -216,7 +216,7 @@ async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed
         nowhere = EtcdSettings(endpoints=("http://127.0.0.1:1",))
         with pytest.raises(Invalid, match=r"etcd, seen from [abc]: status"):
             await switch(follower, "etcd", nowhere)
-        with pytest.raises(Invalid, match="no endpoint"):
+        with pytest.raises(Invalid, match="No etcd endpoint"):
             await follower.registry.cluster(ClusterRequest("switch", engine="etcd"))
         assert at_epoch(follower, 1, "raft")
         await register(follower, "all is well")

@@ -138,7 +138,7 @@ async def test_an_address_that_leads_to_a_known_site_adds_no_duplicates(world: W
     a = await world.site("a", b=address, c=address, d=back.address)
     back.lead_to(a)
 
-    await until(lambda: str(a.registry.status().warnings).count("correct --site"), 2)
+    await until(lambda: str(a.registry.status().warnings).count("Correct the --site option"), 2)
     assert ids((await (await world.client(a)).resolve("orders")).records) == ["far"]
 
 

@@ -104,7 +104,7 @@ def test_a_client_keeps_its_instance_while_there_is_no_majority(
         (before,) = api.instances("shop").values()
         for node in others:
             node.kill()
-        eventually(lambda: last.log.read_text().count("tells its clients to move") > 7, str, 60)
+        eventually(lambda: last.log.read_text().count("is redirecting its clients") > 7, str, 60)
         others[0].begin()
         others[0].wait_ready()
 

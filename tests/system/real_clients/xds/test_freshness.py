@@ -59,7 +59,7 @@ def test_a_node_that_is_behind_what_the_client_knows_sends_it_elsewhere(
     with pytest.raises(grpc.RpcError) as failed:
         version_received(nodes[1], f"{name}.{int(revision) + 1_000_000}")
     assert failed.value.code() is grpc.StatusCode.UNAVAILABLE  # type: ignore[attr-defined]
-    assert "ask again in a moment, or another node" in str(failed.value)
+    assert "Try again in a moment, or use another node" in str(failed.value)
 
     # The revision of another registry says nothing about this one.
     assert version_received(nodes[1], f"feedfacefeedface.{int(revision) + 1_000_000}")

@@ -18,7 +18,7 @@ from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
 FEEDS_MAX: Final = 1024
-"""The nominal number of event streams per node.
+"""The maximum number of event streams per node.
 
 One identity may open half of them, so that it cannot use up the node's connections.
 """
