@@ -319,7 +319,8 @@ def test_a_disk_that_fails_ends_it_at_once_with_a_code_of_its_own(
     assert ended.code == 70
     assert "Traceback" not in ended.err
     assert (
-        sum(line.startswith("waypost: The node is exiting. ") for line in ended.err.split("\n")) == 1
+        sum(line.startswith("waypost: The node is exiting. ") for line in ended.err.split("\n"))
+        == 1
     )
 
 

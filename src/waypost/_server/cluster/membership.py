@@ -166,7 +166,7 @@ class Membership:
     async def _switch(self, request: ClusterRequest) -> None:
         epoch = self._engine.member_status.epoch
         if request.engine not in ENGINES:
-            raise Invalid(f"engine: {none_of(request.engine, ENGINES)}", field="engine")
+            raise Invalid(f"Invalid engine. {none_of(request.engine, ENGINES)}", field="engine")
         if request.engine != epoch.engine:
             settings = {
                 key: value for key, value in request.settings.items() if key in KNOWN_SETTINGS

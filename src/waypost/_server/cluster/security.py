@@ -123,7 +123,9 @@ class ClusterSecurity:
     def _recipients(self, without: tuple[str, ...], learners: tuple[str, ...]) -> dict[int, str]:
         members = self._other_members()
         for name in set(without) - set(members.values()):
-            raise Invalid(f"without: {none_of(name, members.values())}", field="without")
+            raise Invalid(
+                f"Invalid name for --without. {none_of(name, members.values())}", field="without"
+            )
         staying = {nid: name for nid, name in members.items() if name not in without}
         if 2 * (len(staying) + 1) <= len(members) + 1:
             raise Invalid(
