@@ -80,7 +80,7 @@ def dns(address: str, service: str) -> Sees:
         with contextlib.suppress(nothing):
             for record in resolver.resolve(f"{service}.service.waypost", "SRV"):
                 for host in resolver.resolve(record.target, "A"):
-                    found.add(join_host_port(host, record.port))
+                    found.add(join_host_port(host.address, record.port))
         yield found
         time.sleep(POLL_INTERVAL_S)
 
