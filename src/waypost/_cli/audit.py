@@ -40,8 +40,8 @@ _ASIDE = ("what", "refused")
 def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) -> int | None:
     """Show the audit log of one node.
 
-    The audit log records every write made with a token. Once authentication is enforced, it records all
-    writes.
+    The audit log records every write made with a token. Once authentication is enforced, it
+    records all writes.
 
     \b
     Exit codes: 0 success, 5 --compare found differences.
