@@ -94,7 +94,8 @@ async def _stress(cluster: OurCluster, admin: str, directory: Path) -> None:
                     lost.add(change.record.instance.id)
 
     def changes_of_leader() -> int:
-        return sum(log.read_text().count(" leads") for log in directory.glob("*.log"))
+        logs = "".join(log.read_text() for log in directory.glob("*.log"))
+        return logs.count("the leader is") + logs.count("there is no leader")
 
     leader = (await until_all_are_there())["a"].leader
     watch = asyncio.create_task(count_losses())

@@ -1,1 +1,1 @@
-"""The log under a registry: drives its members, and keeps it on this disk or in an etcd."""
+"""The engine that drives a node's replicated log and stores it on the local disk or in etcd."""

@@ -1,9 +1,10 @@
-"""The thread that writes the log to the disk, with one fsync at a time.
+"""The thread that writes the log to disk, one fsync at a time.
 
-Writes that arrive during an fsync are written and synced together by the next one.  This gives
-group commit without any timers, with one hand-off to the event loop for each commit.  After any
-failure the thread ends (D4 of the cores), because a repeated fsync reports success for pages that
-the kernel has already dropped (Rebello et al., ATC 2020).
+Writes that arrive during an fsync are batched into the next one. This provides group commit without
+timers, with a single hand-off to the event loop per commit.
+
+The thread exits after any failure (rule D4 in ``_consensus.core.contract``), because a retried
+fsync reports success for pages that the kernel has already dropped (Rebello et al., ATC 2020).
 """
 
 import asyncio
@@ -19,13 +20,18 @@ from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly
 
 _MARK_AFTER_SECONDS: Final = 0.05
+"""Idle time before ``Wal.mark`` is called. The delay spares a busy log the extra record."""
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
+"""How often to retry while the disk is full.
+
+Writes resume soon after space is freed, without a busy loop.
+"""
 _Job = Callable[[], None]
 Ts = TypeVarTuple("Ts")
 
 
 class DiskThread:
-    """Owns the write-ahead log while it runs; no other thread may use the log."""
+    """A thread with exclusive access to the write-ahead log for as long as it runs."""
 
     def __init__(
         self,
@@ -46,24 +52,27 @@ class DiskThread:
         self._preparing: threading.Thread | None = None
         self.syncs = 0
         self.on_synced: Callable[[float], None] = lambda _: None
-        """Takes the seconds of each sync, on the disk's thread."""
+        """Called on the disk thread with the duration of each sync, in seconds."""
         self.seconds = 0.0
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="waypost-disk", daemon=True)
         self._thread.start()
 
     def submit(self, write: Write) -> None:
-        """Queue a write; the loop calls ``on_durable(seq, writes)`` once it is durable."""
+        """Queue a write.
+
+        Once it is durable, ``on_durable(seq, writes)`` is called on the event loop.
+        """
         self._queue.put(write)
 
     async def run(self, job: _Job) -> None:
-        """Run ``job`` on this thread after everything that was queued before, and wait for it."""
+        """Run ``job`` on the disk thread after all queued items, and wait for it to finish."""
         done: asyncio.Future[None] = self._loop.create_future()
 
         def perform() -> None:
             try:
                 job()
-            except Exception as error:  # noqa: BLE001 - the caller gets it
+            except Exception as error:  # noqa: BLE001 - raised in the awaiting task
                 self._call(done.set_exception, error)
             else:
                 self._call(done.set_result, None)
@@ -72,14 +81,14 @@ class DiskThread:
         await done
 
     async def stop(self) -> None:
-        """Write everything that is queued, and end the thread."""
+        """Flush the queued writes and stop the thread."""
         self._queue.put(None)
         await self._stopped.wait()
 
     def _run(self) -> None:
         try:
             self._work()
-        except BaseException as error:  # noqa: BLE001 - the node must hear of anything
+        except BaseException as error:  # noqa: BLE001 - every failure must stop the node
             self._call(self._on_failed, error)
         finally:
             self._call(self._stopped.set)
@@ -88,7 +97,7 @@ class DiskThread:
         is_marked = True
         held_back: list[Write] = []
         while True:
-            items = self._take(self._patience(is_marked))
+            items = self._take(self._wait_timeout(is_marked))
             if not items:
                 if not is_marked:
                     self._wal.mark()
@@ -107,7 +116,7 @@ class DiskThread:
                 return
 
     def _take(self, timeout: float | None) -> list[Write | _Job | None]:
-        """Return everything that is queued, after waiting for the first item."""
+        """Wait up to ``timeout`` seconds for an item, then return all queued items."""
         items: list[Write | _Job | None] = []
         with contextlib.suppress(Empty):
             items.append(self._queue.get(timeout=timeout))
@@ -120,8 +129,8 @@ class DiskThread:
         try:
             durable = self._wal.write(writes)
         except ReadOnly:
-            # Nothing was written.  The writes are kept until there is space again, because the core
-            # expects every one of them to become durable.
+            # Nothing was written. The caller retries these writes when space is available, because
+            # the consensus core expects every write to become durable.
             self._found_space(False)
             return False
         self.on_synced(seconds := time.perf_counter() - begun)
@@ -131,13 +140,13 @@ class DiskThread:
         self._prepare()
         return True
 
-    def _patience(self, is_marked: bool) -> float | None:
+    def _wait_timeout(self, is_marked: bool) -> float | None:
         if not is_marked:
             return _MARK_AFTER_SECONDS
         return None if self._has_space else _SPACE_CHECK_INTERVAL_S
 
     def _prepare(self) -> None:
-        """Reserve the next segment on another thread, because that takes a while."""
+        """Preallocate the next log segment on a separate thread, so that writes are not delayed."""
         if self._wal.needs_segment and (self._preparing is None or not self._preparing.is_alive()):
             self._preparing = threading.Thread(
                 target=self._reserve, name="waypost-segment", daemon=True
@@ -149,7 +158,7 @@ class DiskThread:
             self._wal.prepare()
         except ReadOnly:
             self._found_space(False)
-        except Exception as error:  # noqa: BLE001 - the node must hear of anything
+        except Exception as error:  # noqa: BLE001 - every failure must stop the node
             self._call(self._on_failed, error)
         else:
             self._found_space(True)
@@ -160,5 +169,5 @@ class DiskThread:
             self._call(self._on_space, has_space)
 
     def _call(self, callback: Callable[[*Ts], object], *args: *Ts) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed
+        with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             self._loop.call_soon_threadsafe(callback, *args)

@@ -1,6 +1,7 @@
-"""The interface through which ``MemberEngine`` uses a log outside the cluster.
+"""The interface between ``MemberEngine`` and a log that is stored outside the cluster.
 
-On an external log every node appends and none leads. ``etcd.external_log`` implements it.
+An external log has no leader, so every node appends directly. ``etcd.external_log`` contains the
+implementation.
 """
 
 from typing import Protocol
@@ -29,7 +30,7 @@ class ExternalLog(Protocol):
 
     @property
     def fresh_ns(self) -> int:
-        """A time at which this node had applied every committed entry."""
+        """The latest clock time at which this node is known to have been up to date."""
         ...
 
     @property

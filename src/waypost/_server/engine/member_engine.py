@@ -1,8 +1,7 @@
-"""The engine of a real node, which takes part in the log as its only node, a member or a learner.
+"""The production engine for a single node, a cluster member or a learner.
 
-``driver`` performs the steps of the member.  This module provides its environment: the thread that
-writes the log, the connections to other nodes, the timers of the event loop, and the errors that
-clients see.
+``Driver`` runs the consensus member. This module supplies the driver's environment, which consists
+of the disk thread, the peer connections, the event loop timers and the errors returned to clients.
 """
 
 import asyncio
@@ -29,15 +28,16 @@ P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
 
 FRESHNESS_CACHE_NS: Final = 1_000_000
+"""How long ``fresh_ns`` is cached, so that reads do not each rebuild the member's status."""
 MEMBER: Final = "member"
-"""The role of every node on an external log, where each node appends and none leads."""
+"""The role reported by every node on an external log, which has no leader."""
 
 
 class MemberEngine:
-    """Implements ``Engine`` for the node, and ``Environment`` for the driver.
+    """Implements ``Engine`` for the node and ``Environment`` for the driver.
 
-    Without storage every write counts as durable at once.  The status then says that nothing is
-    durable, unless the log is an external one.
+    Without storage, every write is acknowledged immediately. The status then reports that the data
+    is not durable, unless the log is external.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class MemberEngine:
         time_of_member: "MemberTime",
         external_logs: ExternalLogs | None = None,
     ) -> None:
-        """``applied`` is the index of the snapshot from which the sink's state was loaded, or 0."""
+        """Set up the engine. ``applied`` is the index of the snapshot in ``sink``, or 0."""
         self._member = member
         self._me = me
         self._name = name
@@ -88,18 +88,18 @@ class MemberEngine:
         self._snapshots = OwnSnapshots(self._driver, sink, storage, self._disk, self._run)
 
     def attach(self, peers: LogPeers) -> None:
-        """Use these connections to other nodes."""
+        """Set the connections used to reach other nodes."""
         self._peers = peers
 
     def start(self) -> None:
-        """Apply what the log held at the start, and take part from now on."""
+        """Apply the entries recovered from the log, and start participating in consensus."""
         self._run()
 
     # Status
 
     @property
     def _external(self) -> ExternalLog | None:
-        """This node's part in the present epoch if its log is an external one."""
+        """The external log of the current epoch, or None if the epoch does not use one."""
         return None if self._external_logs is None else self._external_logs.present
 
     @property
@@ -110,7 +110,7 @@ class MemberEngine:
         leader = peers.get(status.leader) if external is None else None
         members = {peer.name: peer.address for peer in epoch.members.values()}
         if external is not None and self._storage is None:
-            members = external.live_nodes  # every node that is up takes part
+            members = external.live_nodes  # Every live node counts as a member.
         is_writable = self._writable and (external is None or external.is_writable)
         return EngineStatus(
             engine=epoch.engine,
@@ -126,22 +126,22 @@ class MemberEngine:
 
     @property
     def member_status(self) -> MemberStatus:
-        """The status of the member, which may be newer than what was applied."""
+        """The consensus member's status, which may be ahead of the applied state."""
         return self._member.status
 
     @property
     def can_append(self) -> bool:
-        """Whether this node leads, or the log is an external one."""
+        """Whether this node is the leader or uses an external log."""
         return self._driver.status.role == "leader"
 
     @property
     def leader_nid(self) -> int:
-        """The node id of the leader; 0 if there is none, as on an external log."""
+        """The leader's node id, or 0 if there is no leader. An external log never has one."""
         return self._driver.status.leader if self._external is None else 0
 
     @property
     def fresh_ns(self) -> int:
-        """A time at which everything that was committed had been applied here."""
+        """The latest clock time at which this node is known to have been up to date."""
         if self._external is not None:
             return self._external.fresh_ns
         now = self._time.clock()
@@ -151,36 +151,36 @@ class MemberEngine:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a write is on its way to the disk or to the external log."""
+        """Whether a write to the disk or the external log is in flight."""
         external = self._external
         return self._writes_under_way > 0 if external is None else external.is_busy
 
     @property
     def applied(self) -> int:
-        """Index of the last entry that was applied."""
+        """The index of the last applied entry."""
         return self._driver.applied
 
     @property
     def is_taking_snapshot(self) -> bool:
-        """Whether a snapshot of this node's state is being written, or one is being loaded."""
+        """Whether a snapshot is being written or loaded."""
         return self._snapshots.is_writing or self._driver.is_loading
 
     @property
     def syncs(self) -> tuple[int, float]:
-        """How often the log was made durable, and how many seconds that took in total."""
+        """The number of durable writes and their total duration in seconds."""
         if self._disk is not None:
             return self._disk.syncs, self._disk.seconds
         return (0, 0.0) if self._external is None else self._external.syncs
 
-    # Requests of the node
+    # Requests from the local node
 
     def append(self, payload: bytes, request_id: int) -> None:
-        """Propose one entry."""
+        """Propose a log entry."""
         if self._can_take(request_id):
             self._feed(self._member.append, payload, request_id)
 
     def barrier(self, request_id: int) -> None:
-        """Call ``caught_up(token)`` once everything that is committed by now has been applied."""
+        """Call the sink's ``caught_up`` once all entries committed so far have been applied."""
         if self._can_take(request_id):
             self._feed(self._member.read, request_id)
 
@@ -192,7 +192,7 @@ class MemberEngine:
     async def change(
         self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
     ) -> None:
-        """Start another epoch; returns when the Seal of the present one is committed."""
+        """Start a new epoch, and wait until the Seal that ends the current epoch is committed."""
         self._last_change -= 1
         request_id = self._last_change
         future: asyncio.Future[None] = self._loop.create_future()
@@ -204,20 +204,20 @@ class MemberEngine:
             self._changes.pop(request_id, None)
 
     async def require_private_log(self) -> None:
-        """Raise ``Invalid`` if the log is an external one to which strangers can write."""
+        """Raise ``Invalid`` if unauthenticated clients can write to the external log."""
         if self._external_logs is not None and self._external is not None:
             await self._external_logs.require_private(self._external.epoch.settings)
 
     def transfer(self, to: int) -> None:
-        """Hand leadership over to this node, if this one leads."""
+        """Transfer leadership to node ``to`` if the local node is the leader."""
         self._feed(self._member.transfer, to)
 
     def begin_epoch(self, epoch: Epoch) -> None:
-        """Start with this epoch, which was just founded or which another node has reported."""
+        """Enter the first epoch, which was just bootstrapped or was received from another node."""
         self._feed(self._member.begin_epoch, epoch)
 
     async def stop(self) -> None:
-        """Finish the writes that are on their way to the disk, and close the log."""
+        """Finish the writes in flight and close the log."""
         if self._external_logs is not None:
             await self._external_logs.stop()
         self._is_stopping = True
@@ -228,31 +228,31 @@ class MemberEngine:
             await asyncio.gather(self._loading, return_exceptions=True)
         for future in self._changes.values():
             if not future.done():
-                future.set_exception(Unavailable("the node is stopping: ask another"))
+                future.set_exception(Unavailable("This node is shutting down. Try another node."))
         if self._disk is not None:
             await self._disk.stop()
         if self._storage is not None:
             self._storage.close()
 
-    # From an external log
+    # Events from an external log
 
     def now(self) -> int:
-        """Read the clock, and return the time to give to the core."""
+        """Read the clock and return the time to pass to the core."""
         return self._time.see()
 
     def external_log_changed(self) -> None:
-        """The core has heard from the external log: perform what follows from it."""
+        """Process the core's pending work after it has received input from the external log."""
         if not self._is_stopping:
             self._feed(self._member.external_log_changed)
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
-        """Store a state that the external log holds; ``snapshot_staged`` must follow."""
+        """Store a snapshot from the external log. The caller must then call ``snapshot_staged``."""
         await self._snapshots.stage(snap, epoch, chunks)
 
-    # From other nodes
+    # Events from other nodes
 
     def receive(self, src: int, messages: list[PeerMessage]) -> None:
-        """Handle messages of another node that came together."""
+        """Handle a batch of messages from node ``src``."""
         if not self._is_stopping:
             self._feed(self._receive_all, src, messages)
 
@@ -262,23 +262,23 @@ class MemberEngine:
             receive(now, src, message)
 
     def peer_connected(self, nid: int) -> None:
-        """Messages can now be sent to this node."""
+        """Handle a new connection to node ``nid``."""
         if not self._is_stopping:
             self._feed(self._member.peer_connected, nid)
 
     def peer_ended(self, nid: int) -> None:
-        """The process of this node seems to have ended."""
+        """Handle the apparent exit of the process of node ``nid``."""
         if not self._is_stopping:
             self.trace.peer_ended(nid, self._driver.status)
             self._feed(self._member.peer_ended, nid)
 
     def snapshot_sent(self, nid: int, index: int, ok: bool) -> None:
-        """A snapshot has arrived at another node, or could not be sent."""
+        """Handle the success or failure of a snapshot transfer to node ``nid``."""
         if not self._is_stopping:
             self._feed(self._member.snapshot_sent, nid, index, ok=ok)
 
     def snapshot_staged(self, src: int, snap: SnapshotMeta, epoch: Epoch) -> None:
-        """A snapshot from another node has arrived and is durable."""
+        """Handle a snapshot from node ``src`` that has been received and stored durably."""
         if not self._is_stopping:
             self._feed(self._member.snapshot_staged, src, snap, epoch)
 
@@ -286,12 +286,12 @@ class MemberEngine:
         if not self._is_stopping:
             self._feed(self._member.tick)
 
-    # Inputs of the driver
+    # Driver input
 
     def _feed(
         self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
     ) -> None:
-        """Give the member an input and perform its steps; an unexpected error stops the node."""
+        """Pass an input to the member and run the driver. An unexpected error stops the node."""
         now = self._time.see()
         try:
             method(now, *args, **options)
@@ -299,7 +299,7 @@ class MemberEngine:
         except CorruptData as error:
             self.fail(error)
         except WaypostError:
-            self._driver.run(now)  # only this input was refused: perform what was due before it
+            self._driver.run(now)  # Only this input was rejected, so finish the earlier work.
             raise
         except Exception as error:
             self.fail(error)
@@ -312,7 +312,7 @@ class MemberEngine:
         was_cut = self._storage is None and self._snapshots.compact_memory()
         return (self._external is not None and self._external.pump()) or was_cut
 
-    # The environment of the driver
+    # The driver's Environment interface
 
     def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
         if self._peers is not None:
@@ -320,7 +320,7 @@ class MemberEngine:
             self.trace.sent(messages, self._driver.status)
 
     def write(self, write: Write) -> None:
-        """Write to the disk; in memory the write counts as durable at once."""
+        """Submit a write to the disk thread, or acknowledge it immediately if there is no disk."""
         if write.entries and self._driver.status.role == "leader":
             self.trace.proposed(write.entries[-1].index, self._driver.status)
         if self._disk is None:
@@ -331,26 +331,29 @@ class MemberEngine:
 
     def _on_durable(self, seq: int, writes: int) -> None:
         if self._failure is not None:
-            return  # the clients were told that the outcome is unknown
+            return  # Clients have already received an "outcome unknown" error.
         self._writes_under_way -= writes
         self._feed(self._member.persisted, seq)
 
     def _on_space(self, has_space: bool) -> None:
         if has_space != self._writable:
             self._writable = has_space
-            log.warning("disk space: %s", "writes again" if has_space else "full, writes refused")
+            if has_space:
+                log.warning("Disk space is available again. Accepting writes.")
+            else:
+                log.warning("The disk is full. Rejecting writes until space is freed.")
             self._member.set_disk_space(has_space)
             self._run()
 
     def send_snapshot(self, nid: int, index: int) -> None:
-        """Send another node the newest snapshot."""
+        """Send the newest snapshot to node ``nid``."""
         if self._peers is None:
             self._member.snapshot_sent(self._time.now, nid, index, ok=False)
         else:
             self._peers.send_snapshot(nid, index)
 
     def moved(self, status: MemberStatus) -> None:
-        """Log a change of the role, the leader or the epoch."""
+        """Handle a change of role, leader or epoch."""
         if self._external_logs is not None:
             self._external_logs.moved(status)
         self.trace.moved(status)
@@ -358,26 +361,28 @@ class MemberEngine:
         self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
 
     def changed(self, status: MemberStatus) -> None:
-        """Connect to the peers of the new epoch, and let the node send its waiting writes."""
+        """Update the peer connections, and let the node submit its waiting writes."""
         if self._peers is not None:
             self._peers.want({nid: peer.address for nid, peer in status.peers.items()})
         self._sink.changed()
 
     def retired(self) -> None:
-        log.warning("this node is no member any more, and nobody needs it: it may be stopped")
+        log.warning(
+            "This node is no longer a cluster member and is not needed. It is safe to stop it."
+        )
 
     def settled(self) -> None:
-        """Let the node append its next batch, and set the timer."""
+        """Let the node append its next batch, set the timer, and start a snapshot if one is due."""
         if self.trace.following is not None:
             self.trace.progressed(self.trace.following, self._member.status)
         self._sink.settled()
         self._alarm.set(self._member.deadline)
         self._maybe_snapshot()
 
-    # Failures
+    # Results and failures
 
     def change_completed(self, done: Done) -> None:
-        """Answer the request for a change of epochs, if it still waits."""
+        """Complete the pending ``change`` call with the result of its epoch change."""
         change = self._changes.get(done.request_id)
         if change is None or change.done():
             return
@@ -387,7 +392,7 @@ class MemberEngine:
             change.set_exception(self._refusal(is_in_doubt=done.what == "unknown"))
 
     def not_committed(self, done: Done) -> None:
-        """Tell the node why a batch was refused, or that its outcome is unknown."""
+        """Report to the node that a batch was rejected or has an unknown outcome."""
         is_in_doubt = done.what == "unknown"
         error = done.why or self._refusal(is_in_doubt=is_in_doubt)
         self._sink.refused(done.request_id, error, is_certain=not is_in_doubt)
@@ -395,19 +400,21 @@ class MemberEngine:
     def read_failed(self, request_id: int) -> None:
         error = self._refusal()
         if self._failure is None and self._external is not None:
-            error = Unavailable("no majority of etcd confirmed the read: retry in a moment")
+            error = Unavailable(
+                "The read was not confirmed by a majority of etcd members. Retry in a moment."
+            )
         self._sink.refused(request_id, error)
 
     def not_applied(self, error: Exception) -> None:
-        """Stop, because without this entry the state would differ from that of the peers."""
+        """Stop the node, because skipping an entry would make its state diverge from its peers."""
         self.fail(unapplied(self._driver.applied, error))
 
     def fail(self, error: BaseException) -> None:
-        """Stop for good: a failed fsync or a skipped entry cannot be made up for."""
+        """Stop the node permanently after an unrecoverable error, such as a failed fsync."""
         if self._failure is None:
             self._failure, self._is_stopping = error, True
             self._driver.is_over = True
-            log.critical("this node stops: %s", error)
+            log.critical("Stopping this node after a fatal error: %s", error)
             self._sink.ended(self._refusal())
             self._on_fatal(error)
 
@@ -427,17 +434,17 @@ class MemberEngine:
             self.snapshot()
 
     def snapshot(self) -> "asyncio.Task[None]":
-        """Start to write a snapshot; the task ends when it is durable and the log is cut."""
+        """Return a task that writes a durable snapshot and then truncates the log."""
         return self._snapshots.begin()
 
     def load(self, snap: SnapshotMeta) -> None:
-        """Start to load the state of a snapshot from another node."""
+        """Start loading a snapshot that was received from another node."""
         self._loading = self._loop.create_task(self._load(snap))
 
     async def _load(self, snap: SnapshotMeta) -> None:
         try:
             catalog = await self._snapshots.load(snap)
-        except Exception as error:  # noqa: BLE001 - without its state this node is nothing
+        except Exception as error:  # noqa: BLE001 - the node cannot run without its state
             self.fail(error)
             return
         self._sink.restored(catalog)
@@ -445,14 +452,14 @@ class MemberEngine:
 
 
 def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: bool) -> None:
-    """Log what changed; with ``all_append`` every node appends, and none leads."""
+    """Log a change of leader, epoch or role. ``all_append`` means that the log has no leader."""
     if (before.leader, before.epoch.number) != (now.leader, now.epoch.number):
         write, leader = log.info, now.epoch.members.get(now.leader)
-        who = f"{leader.name} leads" if leader else "nobody leads"
-        who = "all write" if all_append else who
+        summary = f"the leader is {leader.name}" if leader else "there is no leader"
+        summary = "all nodes write directly" if all_append else summary
     elif before.role != now.role:
-        write, who = log.debug, now.role
+        write, summary = log.debug, f"this node's role is {now.role}"
     else:
         return
     epoch = now.epoch
-    write("epoch %d (%s), round %d: %s", epoch.number, epoch.engine, now.ballot.round, who)
+    write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)

@@ -1,4 +1,4 @@
-"""The time that a member of the log was last given, and the timer for its next deadline."""
+"""The clock and the deadline timer of a consensus member."""
 
 import asyncio
 from collections.abc import Callable
@@ -7,11 +7,11 @@ from typing import Final
 from waypost._consensus.core.contract import FOREVER
 
 LATE_NS: Final = 5_000_000
-"""If an alarm is later than this, messages may have been waiting for longer than the alarm."""
+"""An alarm that fires later than this indicates a stall. Normal timer jitter is about 1 ms."""
 
 
 class MemberTime:
-    """The time that a member was last given; a new core starts at this time."""
+    """The time that was last passed to a consensus member. A new core starts at this time."""
 
     __slots__ = ("clock", "now")
 
@@ -20,13 +20,13 @@ class MemberTime:
         self.now = clock()
 
     def see(self) -> int:
-        """Read the clock, and return the time to give to the member."""
+        """Read the clock, store the time in ``now`` and return it."""
         self.now = self.clock()
         return self.now
 
 
 class Alarm:
-    """Calls ``tick`` at the deadline that was set last, or earlier, unless it is stopped."""
+    """A timer that calls ``tick`` no later than the most recently set deadline."""
 
     __slots__ = ("_at_ns", "_clock", "_is_stopped", "_loop", "_tick", "_timer")
 
@@ -39,7 +39,7 @@ class Alarm:
         self._is_stopped = False
 
     def set(self, deadline_ns: int) -> None:
-        """Ring at this deadline at the latest; an earlier alarm that is already set stays."""
+        """Schedule the alarm for ``deadline_ns``, unless it is already set to fire earlier."""
         if deadline_ns >= self._at_ns or self._is_stopped:
             return
         if self._timer is not None:
@@ -57,9 +57,9 @@ class Alarm:
         late_ns = self._clock() - self._at_ns
         self._timer = None
         if late_ns > LATE_NS:
-            # This node was stalled.  It must read the messages that arrived meanwhile before the
-            # tick (D6 of the cores).  Otherwise it would start an election although the heartbeats
-            # of its leader are waiting.  The event loop reads between two of its turns.
+            # This node was stalled, so it must read pending messages before the tick (rule D6 in
+            # _consensus.core.contract). Otherwise it would start an election while its leader's
+            # heartbeats are still unread. Deferring twice lets the event loop poll its sockets.
             self._loop.call_soon(self._loop.call_soon, self._now)
         else:
             self._now()

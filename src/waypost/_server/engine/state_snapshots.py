@@ -1,11 +1,13 @@
-"""Writes snapshots of this node's state, and loads those of other nodes, beside the event loop.
+"""Writing and loading state snapshots without blocking the event loop.
 
-A snapshot is due when the log has grown by a fifth of the last snapshot.  The memory that the log
-takes, the time for a start, and the amount that is written therefore stay in proportion to the
-state.  Without a disk, the log is only cut.
+A snapshot is due when the log has grown by a fifth of the previous snapshot's size. This keeps the
+log's memory use, the startup time and the write volume proportional to the size of the state. A
+node without a disk writes no snapshots and only truncates its log.
 
-Invariants: the log is cut only up to an intact snapshot.  Only one snapshot is written or loaded at
-a time.
+Invariants:
+
+- The log is only truncated up to an intact snapshot.
+- At most one snapshot is being written or loaded at any time.
 """
 
 import asyncio
@@ -28,19 +30,29 @@ from waypost.errors import CorruptData
 log = logging.getLogger("waypost.consensus")
 
 SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
-"""No snapshot is due before the log has grown by this."""
-_REST_S: Final = 2.0
-"""After a small snapshot, the next one waits this long, unless four times as much was written."""
+"""Minimum log growth between snapshots. A smaller log is quick to replay at startup."""
+_PAUSE_S: Final = 2.0
+"""Minimum pause after a small snapshot, so that heavy writes do not cause constant snapshots.
+
+The pause is skipped once the log has grown by four times ``SNAPSHOT_LOG_BYTES_MIN``.
+"""
 _TURN_S_MAX: Final = 0.015
+"""Maximum CPU time spent encoding before yielding, which limits the added request latency."""
 _TURN_BYTES_MAX: Final = 4 << 20
+"""Maximum bytes encoded before yielding, which limits the size of the write buffer."""
 _LARGE_BYTES: Final = 32 << 20
+"""The snapshot size from which it is worth returning freed memory to the operating system."""
 COMPACT_ENTRIES: Final = 1024
+"""A diskless node truncates its log after this many entries, which spreads the cost of doing so."""
 COMPACT_BYTES: Final = 4 << 20
-"""How much of its log a node without a disk keeps; nobody will ask for it again."""
+"""A diskless node also truncates its log after this many bytes, to limit memory use.
+
+No other node needs those entries.
+"""
 
 
 class Storage:
-    """The log and the snapshots of a node with a disk."""
+    """The write-ahead log and the snapshot store of a node with a disk."""
 
     __slots__ = ("_shut", "snapshots", "wal")
 
@@ -50,13 +62,13 @@ class Storage:
         self._shut = shut
 
     def close(self) -> None:
-        """Close the files, and release the lock on their directory."""
+        """Close the files and unlock the data directory."""
         self.wal.close()
         self._shut()
 
 
 class OwnSnapshots:
-    """The snapshots of one node's state; without a disk, this only cuts the log in memory."""
+    """Manages a node's snapshots. Without a disk, it only truncates the in-memory log."""
 
     def __init__(
         self,
@@ -66,7 +78,7 @@ class OwnSnapshots:
         disk: DiskThread | None,
         run: Callable[[], None],
     ) -> None:
-        """``run`` lets the driver perform what is due."""
+        """Set up the manager. ``run`` makes the driver process its pending work."""
         self._driver = driver
         self._sink = sink
         self._storage = storage
@@ -84,7 +96,7 @@ class OwnSnapshots:
         return self._task is not None or self._staged is not None
 
     def compact_memory(self) -> bool:
-        """Cut the log of a node without a disk; returns whether anything was dropped."""
+        """Truncate the log of a diskless node if it is large enough. Return True if it was."""
         driver = self._driver
         if (
             driver.applied - self._compacted < COMPACT_ENTRIES
@@ -98,7 +110,7 @@ class OwnSnapshots:
 
     @property
     def is_due(self) -> bool:
-        """Whether it is time for a snapshot, and everything that was applied is durable."""
+        """Whether a snapshot should start now. This requires all applied entries to be durable."""
         driver = self._driver
         is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
         return (
@@ -110,12 +122,12 @@ class OwnSnapshots:
         )
 
     def begin(self) -> "asyncio.Task[None]":
-        """Start to write a snapshot; the task ends when it is durable and the log is cut."""
+        """Return a task that writes a durable snapshot and then truncates the log."""
         if self._task is None:
             self._driver.applied_bytes = 0
-            # The position and the state must be taken together, because more entries may be applied
-            # before the task runs.  The sink's revision may be lower than the position if the last
-            # entries did not change its state.
+            # Capture the position and the state together, because more entries may be applied
+            # before the task runs. The sink's revision may be lower than the position if the last
+            # entries did not change the state.
             snap, epoch = self._driver.capture()
             _, chunks = self._sink.dump()
             self._task = asyncio.get_running_loop().create_task(self._write(snap, epoch, chunks))
@@ -125,8 +137,8 @@ class OwnSnapshots:
     def _done(self, task: "asyncio.Task[None]") -> None:
         self._task = None
         if not task.cancelled() and (error := task.exception()) is not None:
-            # The log still has everything, so a failed snapshot costs space but no data.
-            log.error("snapshot failed, the log is kept: %s", error)
+            # The log is still complete, so a failed snapshot wastes space but loses no data.
+            log.error("The snapshot failed, so the log was not truncated: %s", error)
 
     async def _write(self, snap: SnapshotMeta, epoch: Epoch, chunks: Iterator[bytes]) -> None:
         storage, disk = self._storage, self._disk
@@ -134,15 +146,15 @@ class OwnSnapshots:
         assert disk is not None
         self._size = await _store(storage.snapshots, snap, epoch, chunks)
         self._driver.member.compact(snap)
-        self._run()  # the disk thread must get the mark of the snapshot before it may cut the log
+        self._run()  # Queue the snapshot marker for the disk thread before truncating the log.
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
         if self._size >= _LARGE_BYTES:
             await asyncio.to_thread(_release_free_memory)
         else:
-            self._rests_until_s = time.monotonic() + _REST_S
+            self._rests_until_s = time.monotonic() + _PAUSE_S
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
-        """Store a state from an external log until the driver loads it."""
+        """Store a snapshot from an external log until the driver loads it."""
         self._staged = chunks
         if self._storage is not None:
             try:
@@ -151,21 +163,23 @@ class OwnSnapshots:
                 self._staged = None
 
     async def load(self, snap: SnapshotMeta) -> Catalog:
-        """Decode the state of a snapshot that has just been verified."""
+        """Decode the catalog from a snapshot that has just been verified."""
         if self._storage is None:
-            assert self._staged is not None, "without a disk, states come from an external log"
+            assert self._staged is not None, (
+                "A diskless node must stage a snapshot before loading it."
+            )
             chunks, self._staged = self._staged, None
             return await asyncio.to_thread(self._sink.load, iter(chunks))
         retained = await asyncio.to_thread(self._storage.snapshots.newest)
         if retained is None or retained.snap.index != snap.index:
             raise CorruptData(
-                f"the snapshot at {snap.index}, which was just verified, cannot be read: "
-                "check the disk, and start this node with an empty data directory"
+                f"The snapshot at index {snap.index} was just verified but can no longer be read. "
+                "Check the disk, then start this node with an empty data directory."
             )
         return await asyncio.to_thread(self._sink.load, retained.chunks)
 
     async def close(self) -> None:
-        """Stop writing."""
+        """Cancel the snapshot that is being written, if any."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -174,7 +188,7 @@ class OwnSnapshots:
 async def _store(
     store: SnapshotStore, snap: SnapshotMeta, epoch: Epoch, chunks: Iterable[bytes]
 ) -> int:
-    """Write a snapshot on another thread; returns its size once it is durable and verified."""
+    """Write a snapshot on a worker thread, and return its size once it is durable and verified."""
     writer = await asyncio.to_thread(store.begin, snap, epoch)
     left, size, turn_s = iter(chunks), 0, 0.0
     try:
@@ -182,8 +196,8 @@ async def _store(
             size += len(chunk)
             paused_s = time.thread_time()
             await asyncio.to_thread(writer.add, chunk)
-            # On a busy event loop it gets a share of the time.  With one chunk a turn, it would
-            # fall behind the writes, and the log would grow in memory.
+            # Scale the encoding time with the load on the event loop. At one chunk per iteration,
+            # the snapshot would fall behind new writes, and the log would grow in memory.
             turn_s = min((time.thread_time() - paused_s) / 2, _TURN_S_MAX)
         await asyncio.to_thread(writer.finish)
     except BaseException:
@@ -193,9 +207,9 @@ async def _store(
 
 
 def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
-    """The next chunk, and as many more as this much processor time makes.
+    """Return at least one chunk, joined with any more that fit into ``seconds`` of CPU time.
 
-    They become one, because the writer's thread waits for the GIL several times for each chunk.
+    The chunks are joined because the writer thread waits for the GIL several times per chunk.
     """
     some: list[bytes] = []
     until_s = time.thread_time() + seconds
@@ -207,8 +221,8 @@ def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
 
 
 def _release_free_memory() -> None:
-    """Give back what the dropped entries took.  glibc keeps what lies between blocks in use."""
-    with contextlib.suppress(AttributeError, ImportError, OSError, TypeError):  # there is no glibc
+    """Return freed memory to the operating system. On its own, glibc retains gaps in the heap."""
+    with contextlib.suppress(AttributeError, ImportError, OSError, TypeError):  # Not glibc.
         import ctypes
 
         ctypes.CDLL(None).malloc_trim(0)

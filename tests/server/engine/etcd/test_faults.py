@@ -155,7 +155,7 @@ async def test_a_restored_etcd_is_refused_until_the_loss_is_accepted(
 async def test_the_prefix_of_something_else_is_refused(server: EtcdServer) -> None:
     server.ctl("put", "/test/current", "some other program's")
 
-    with pytest.raises(CorruptData, match="choose another prefix"):
+    with pytest.raises(CorruptData, match="Choose another prefix"):
         async with writer(_settings(server)):
             pass
 

@@ -122,9 +122,9 @@ async def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_writ
 
             access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
             await world.start("a", must_be_secured=True, etcd=access)
-            with pytest.raises(Invalid, match="speaks no TLS"):
+            with pytest.raises(Invalid, match="does not use TLS"):
                 await switch(endpoints=etcd.endpoint.replace("https", "http"))
-            with pytest.raises(Invalid, match="takes a write without credentials"):
+            with pytest.raises(Invalid, match="accepts writes without credentials"):
                 await switch(endpoints=etcd.endpoint)
             assert await switch(endpoints=etcd.endpoint, anyway="yes") == "etcd"
     finally:
@@ -225,5 +225,5 @@ async def test_preflight_says_what_is_missing(guarded: EtcdServer) -> None:
 
     assert here == []
     reported = " | ".join(elsewhere)
-    for what in ("transaction: ", "permission denied", "quota: "):
+    for what in ("transaction check failed", "permission denied", "exceeds the default quota"):
         assert what in reported, reported

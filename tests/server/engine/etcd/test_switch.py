@@ -214,7 +214,7 @@ async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed
     async with scenario(tmp_path) as world:
         follower = await world.follower()
         nowhere = EtcdSettings(endpoints=("http://127.0.0.1:1",))
-        with pytest.raises(Invalid, match=r"etcd, seen from [abc]: status"):
+        with pytest.raises(Invalid, match=r"Node [abc] cannot use etcd\. The status check failed"):
             await switch(follower, "etcd", nowhere)
         with pytest.raises(Invalid, match="No etcd endpoint"):
             await follower.registry.cluster(ClusterRequest("switch", engine="etcd"))

@@ -1,8 +1,11 @@
-"""The log on an etcd that the user runs already.
+"""Storage of the replicated log in an existing etcd cluster.
 
-Reading order: ``layout`` (the keys, and what makes the order), ``etcd_log`` (append, watch,
-barrier), ``log_setup`` and ``log_reader`` (who makes the layout, and what a node reads at its
-start), ``etcd_snapshots``, ``node_leases`` and ``expirer`` (who lives, and who expires the sessions
-of lost nodes), ``external_log`` (what brings all of it to a node).  Below them: ``etcd_client``
-(connections and failover), ``rpc`` and ``protobuf`` (bytes).
+Suggested reading order:
+
+- ``layout`` defines the keys and the order of entries.
+- ``log`` and ``writer`` append entries, watch for new ones and implement read barriers.
+- ``log_setup`` creates the keys, and ``log_reader`` reads the log at startup.
+- ``snapshots`` compacts the log.
+- ``node_leases`` tracks live nodes, and ``expirer`` expires the sessions of lost nodes.
+- ``external_log`` connects all of these to a node's engine.
 """

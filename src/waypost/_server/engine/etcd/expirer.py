@@ -1,7 +1,8 @@
-"""What one node does for all: it ends the sessions of lost nodes, and writes snapshots into etcd.
+"""Cluster-wide housekeeping that expires the sessions of lost nodes and writes snapshots to etcd.
 
-The node that holds the key ``P/expirer`` does it, and its transactions are bound to that key.  When
-another node takes over, every session of a lost node has its whole lease again.
+Only the node that holds the key ``P/expirer`` (see ``layout``) does this work, and its expiry
+transactions are conditional on that key. When another node takes over, the lease of every session
+on a lost node restarts in full.
 """
 
 import asyncio
@@ -20,12 +21,14 @@ from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
-_LOOK_S: Final = 1.0
+_INTERVAL_S: Final = 1.0
+"""Interval between housekeeping passes. It is short compared with a node's lease (``LEASE_S``)."""
 _EXPIRES_PER_BATCH: Final = 256
+"""Maximum expirations per log entry, which keeps the entry far below etcd's request size limit."""
 
 
 class Expirer:
-    """Does it, as long as this node is the one."""
+    """Performs the housekeeping while this node holds the expirer key."""
 
     def __init__(
         self,
@@ -46,11 +49,11 @@ class Expirer:
         self._lost_nodes = LostNodes(node.name, owners, self._due.append)
 
     async def run(self) -> None:
-        """Look every second what is due."""
+        """Periodically expire the sessions of lost nodes, and write a snapshot when one is due."""
         guard: Guard | None = None
         ordered = self._log
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_INTERVAL_S)
             if guard != self._node_leases.guard:
                 guard = self._node_leases.guard
                 self._lost_nodes.begin(self._clock())
@@ -84,11 +87,11 @@ class Expirer:
         return self._node_leases.lost_ns.get(name, 0)
 
     async def snapshot(self) -> None:
-        """Write a snapshot of the state now, and drop the entries that it holds."""
+        """Write a snapshot of the current state, and delete the log entries that it covers."""
         ordered = self._log
         index, at = ordered.index, ordered.position
         if index != self._engine.applied or ordered.is_sealed:
-            return  # a state is just being loaded, or the log has ended
+            return  # A snapshot is being loaded, or the log is sealed.
         ordered.entries_since_snapshot = ordered.bytes_since_snapshot = 0
         chain = self._core.chain
         _, chunks = self._node.dump()

@@ -1,20 +1,23 @@
-"""How a node takes part in an epoch whose log is in an etcd, and how it comes there and goes.
+"""Joining, following and leaving an epoch whose log is stored in etcd.
 
-There is one way onto an etcd, for two kinds of nodes.  A member of a cluster has a disk, on which
-its core keeps a copy of the log, so that the cluster can leave the etcd again.  A node of ``waypost
-serve --etcd`` has none, and any number of them come and go.  Both run the same ``MemberEngine``
-over the same ``ExternalCore``: what one process keeps in memory without an etcd, the second kind
-keeps in memory with one, and everything that it lacks at its start it reads from there, as a
-member does that was away for long.  So the log is followed, its state restored, its refusals told
-and the sessions of lost nodes ended by one piece of code.  Only this differs: a node without a disk
-cannot vouch for the state that a log begins with, and it ends at the Seal.
+Two kinds of nodes use this module. A cluster member keeps a copy of the log on its disk, so that
+the cluster can later move off etcd. A node started with ``waypost serve --etcd`` has no disk, and
+any number of such nodes may join and leave. At startup, a diskless node reads the whole state from
+etcd, just like a member that was offline for a long time.
 
-The first leader makes the layout at once, with its own state; another member does when nothing is
-there after a while, which grows with its rank.  When the cluster has left for the next epoch, and
-that one holds everything durably, its first leader clears away what the last one left in etcd.
+Both kinds run the same ``MemberEngine`` and ``ExternalCore``, so they share the code that follows
+the log, restores state, reports rejected writes and expires the sessions of lost nodes. There are
+only two differences. A diskless node cannot verify the initial state of a log, and it stops when it
+reaches the Seal (the entry that ends an epoch).
 
-Always true: nothing is taken to the log before this node has compared its state with the one there;
-what the log brings reaches the core in order, each once, from where the core stands.
+The epoch's first leader immediately creates the keys in etcd from its own state. If the keys do not
+appear, the other members try in turn. After the cluster has moved to the next epoch and that epoch
+has stored everything durably, its first leader deletes the old epoch's data from etcd.
+
+Invariants:
+
+- A node submits nothing to the log until it has compared its own state with the state in etcd.
+- The core receives each log entry exactly once and in order, starting from its current position.
 """
 
 import asyncio
@@ -59,27 +62,32 @@ ENDPOINTS: Final = "endpoints"
 PREFIX: Final = "prefix"
 ANYWAY: Final = "anyway"
 ETCD: Final = "etcd"
-"""Keys of an epoch's settings; under the last is the id of the etcd cluster."""
+"""The epoch setting for the etcd cluster id. The three constants above are also setting keys."""
 TURN_S: Final = 2.0
-"""After so long without the layout it is the next member's turn to make it."""
-_LOOK_S: Final = 0.01
-_AGAIN_S: Final = 0.5
+"""How long each member has to create the log before the next member tries.
+
+Taking turns usually avoids duplicate uploads of the state.
+"""
+_POLL_S: Final = 0.01
+"""Polling interval during an epoch change. It is short because writes wait for the change."""
+_RETRY_S: Final = 0.5
+"""Delay between attempts to join an epoch, which avoids flooding an overloaded etcd."""
 
 
 class Participant(msgspec.Struct, frozen=True):
-    """The node that takes part."""
+    """The local node's identity in an etcd epoch."""
 
     nid: Nid
-    """Of the member that it is, or, without a disk, of any that the epoch names."""
+    """The node's member id. A diskless node uses the id of any member of the epoch."""
     node: Node
     cluster: str
     address: str
-    """Where its native port is."""
+    """The address of the node's native API."""
     has_disk: bool
 
 
 class EtcdEpoch:
-    """One node's part in one epoch. Implements ``ExternalLog``, and the log's ``Follower``."""
+    """A node's connection to one etcd epoch. Implements ``ExternalLog`` and ``EntryReceiver``."""
 
     def __init__(
         self, me: Participant, epoch: Epoch, core: ExternalCore, client: EtcdClient, root: str
@@ -94,7 +102,7 @@ class EtcdEpoch:
         )
         self.expirer: Expirer
         self.is_over = False
-        """The node has left this epoch: nothing is told it of this any more."""
+        """True once the node has left the epoch, after which log events are ignored."""
         self._me = me
         self._core = core
         self._root = root
@@ -122,7 +130,7 @@ class EtcdEpoch:
         return self.node_leases.alive
 
     def start(self, engine: MemberEngine) -> None:
-        """Take part, as soon as etcd lets this node."""
+        """Join the epoch in the background, retrying until etcd is available."""
         self._task = asyncio.get_running_loop().create_task(self._run(engine))
 
     async def _run(self, engine: MemberEngine) -> None:
@@ -136,13 +144,13 @@ class EtcdEpoch:
             except WaypostError as error:
                 if error.message != complaint:
                     complaint = error.message
-                    log.warning("epoch %d cannot be entered: %s", self.epoch.number, error)
-                await asyncio.sleep(_AGAIN_S)
+                    log.warning("Cannot join epoch %d: %s", self.epoch.number, error)
+                await asyncio.sleep(_RETRY_S)
         await self.node_leases.start()
         await self.expirer.run()
 
     async def leave(self) -> None:
-        """Finish what is on its way, and let the other nodes know."""
+        """Finish the writes in flight and revoke this node's lease."""
         self.is_over = self.is_over or not self.log.is_started
         if self._task is not None:
             self._task.cancel()
@@ -152,7 +160,7 @@ class EtcdEpoch:
         await self.node_leases.stop()
 
     def pump(self) -> bool:
-        """Take what the core asks for to the log; whether there was anything."""
+        """Submit the core's pending appends and reads to etcd. Return True if there were any."""
         if self.is_over or not self.log.is_started:
             return False
         self._core.fresh_at(self.log.fresh_ns)
@@ -164,10 +172,10 @@ class EtcdEpoch:
                 self.log.append(request.payload, request.number, kind=request.kind)
         return bool(requests)
 
-    # Coming
+    # Joining the epoch
 
     async def enter(self, engine: MemberEngine) -> None:
-        """Begin or find the log; returns when this node has everything that is in it."""
+        """Open or create the log, and wait until this node has applied all of its entries."""
         self._engine, core = engine, self._core
         self.expirer = Expirer(self._me.node, engine, core, self.log, self.node_leases)
         await self._until_applied()
@@ -175,14 +183,14 @@ class EtcdEpoch:
         await self._until_applied()
         if not self.is_over:
             engine.external_log_changed()
-            log.info("epoch %d goes on in etcd at %s", self.epoch.number, self.client.endpoint)
+            log.info("Joined epoch %d in etcd at %s.", self.epoch.number, self.client.endpoint)
 
     async def _until_applied(self) -> None:
-        """A state may be being loaded."""
+        """Wait until the engine has applied every entry, which may involve loading a snapshot."""
         await _until(lambda: self._engine.applied == self._core.last or self.is_over)
 
     async def _find(self) -> Found:
-        """Read what the log holds beyond this node; begin it, if it is this node's turn."""
+        """Read the part of the log that this node is missing, creating the log if needed."""
         me, epoch, core = self._me, self.epoch, self._core
         held = max(0, core.last - epoch.first + 2)
         if held == 1:
@@ -208,9 +216,9 @@ class EtcdEpoch:
         while loop.time() < until:
             if (await self.client.range(request)).kvs:
                 return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
-    # Follower
+    # EntryReceiver interface
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
         if self.is_over:
@@ -219,17 +227,17 @@ class EtcdEpoch:
         if index <= core.last:
             if not core.holds(index, kind, payload):
                 raise CorruptData(
-                    f"etcd: entry {index} in {self.keys.prefix} is not the one that this node has: "
-                    "one of them has diverged; stop this node and compare them"
+                    f"Entry {index} under {self.keys.prefix} in etcd differs from this node's "
+                    "copy, so the logs have diverged. Stop this node and compare the two logs."
                 )
             return
         if kind == KIND_SEAL and not self._me.has_disk:
-            raise Unavailable("the log is sealed, and goes on elsewhere: start anew")
+            raise Unavailable("The log is sealed and continues in a new epoch. Restart this node.")
         core.entry(self._engine.now(), index, kind, payload, request_id)
         self._engine.external_log_changed()
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
-        log.info("this node goes on from the state that etcd has at entry %d", index)
+        log.info("Restoring the state from the etcd snapshot at entry %d.", index)
         engine, epoch = self._engine, self.epoch
         if index < epoch.first:
             snap = SnapshotMeta(index, epoch.seal_ballot, KIND_SEAL, chain)
@@ -241,11 +249,14 @@ class EtcdEpoch:
             engine.snapshot_staged(self._me.nid, snap, epoch)
 
     def refused(self, request_id: int, error: WaypostError) -> None:
-        """Pass a refusal on; a token of 0 is the expirer's."""
+        """Report a failed request to the core.
+
+        Request id 0 belongs to the expirer and is only logged.
+        """
         if self.is_over:
             return
         if not request_id:
-            log.warning("sessions of a lost node were not expired, and will be: %s", error)
+            log.warning("Could not expire the sessions of a lost node, will retry: %s", error)
             return
         what: Outcome = "unknown" if isinstance(error, TimedOut) else "refused"
         self._core.completed(self._engine.now(), request_id, what, error)
@@ -261,7 +272,7 @@ class EtcdEpoch:
             self._engine.settled()
 
     def ended(self, error: WaypostError) -> None:
-        """End this process's node."""
+        """Stop the node with a fatal error."""
         if not self.is_over:
             with contextlib.suppress(Exception):
                 self._engine.external_log_changed()
@@ -269,12 +280,15 @@ class EtcdEpoch:
 
 
 class EtcdLogs:
-    """Implements ``ExternalLogs`` on etcd."""
+    """The etcd implementation of ``ExternalLogs``."""
 
     def __init__(self, me: Participant, access: EtcdSettings, settings: Settings) -> None:
-        """``access`` is how to get in; for a member, the epoch names endpoints and prefix."""
+        """Store the etcd credentials in ``access``.
+
+        Members get endpoints and prefix from the epoch.
+        """
         self.present: EtcdEpoch | None = None
-        """The node's part in the present epoch, if that is one of these."""
+        """The connection to the current epoch, or None if that epoch does not use etcd."""
         self._me = me
         self._access = access
         self._settings = settings
@@ -283,7 +297,7 @@ class EtcdLogs:
         self._ready: tuple[EtcdSettings, EtcdClient] | None = None
 
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> ExternalCore:
-        """Make the core of an epoch, and begin to take part in it."""
+        """Create the core for an epoch and start joining the epoch."""
         self._leave()
         core = ExternalCore(self._me.nid, epoch, boot, now=now, settings=self._settings)
         settings = self._where(epoch.settings)
@@ -301,21 +315,22 @@ class EtcdLogs:
             self.present.start(engine)
 
     def moved(self, status: MemberStatus) -> None:
-        """Leave an epoch that is over."""
+        """Leave the current etcd epoch if ``status`` belongs to a later one."""
         if self.present is not None and status.epoch.number > self.present.epoch.number:
             self._leave()
 
     async def require_private(self, settings: dict[str, str]) -> None:
-        """Raise ``Invalid`` if strangers can write to an etcd, unless an admin accepts that."""
+        """Raise ``Invalid`` if etcd is not secured, unless an admin passed ``--anyway``."""
         if ANYWAY not in settings:
-            await require_private(self._where(settings), "say --anyway")
+            await require_private(self._where(settings), "pass --anyway")
 
     async def preflight(self, settings: dict[str, str]) -> str:
-        """Try what this node will do, with its own credentials; return the etcd cluster's id.
+        """Check that this node can use etcd with its own credentials, and return the cluster id.
 
-        Raises ``Invalid`` with all that is wrong.
+        Raises:
+            Invalid: At least one check failed. The message lists all problems.
         """
-        await asyncio.to_thread(load_grpc)  # so that this node does not stand still meanwhile
+        await asyncio.to_thread(load_grpc)  # The import would block the event loop.
         if self._me.node.catalog.identities.is_enforced:
             await self.require_private(settings)
         where = self._where(settings)
@@ -328,14 +343,14 @@ class EtcdLogs:
         if findings:
             client.close()
             raise Invalid(
-                f"etcd, seen from {self._me.node.name}: " + "; ".join(findings), field="etcd"
+                f"Node {self._me.node.name} cannot use etcd. " + " ".join(findings), field="etcd"
             )
-        # The epoch begins sooner on a connection that is there.
+        # Keep the connection open so that the epoch starts faster.
         self._ready = where, client
         return f"{client.cluster_id:x}"
 
     async def stop(self) -> None:
-        """Finish what is on its way, and leave."""
+        """Finish the writes in flight and disconnect from etcd."""
         for task in self._finishing:
             task.cancel()
         await asyncio.gather(*self._finishing, return_exceptions=True)
@@ -354,7 +369,7 @@ class EtcdLogs:
         return msgspec.structs.replace(self._access, endpoints=endpoints, prefix=prefix)
 
     def _client(self, settings: EtcdSettings) -> EtcdClient:
-        """Connect; a connection that a preflight left is taken."""
+        """Return an etcd client, reusing the one from the preflight check if its settings match."""
         ready, self._ready = self._ready, None
         if ready is not None and ready[0] == settings:
             return ready[1]
@@ -371,7 +386,7 @@ class EtcdLogs:
             task.add_done_callback(self._finishing.discard)
 
     async def _finish(self, over: EtcdEpoch) -> None:
-        """Leave an epoch, and clear away what is left of it, if that is this node's to do."""
+        """Leave an epoch, and delete its data if this node is the next epoch's first leader."""
         engine, number = self._engine, over.epoch.number
         assert engine is not None
 
@@ -381,17 +396,17 @@ class EtcdLogs:
 
         try:
             await over.leave()
-            await _until(is_followed)  # nobody needs the epoch before a released one
+            await _until(is_followed)  # Wait until no node needs the old epoch.
             if engine.member_status.epoch.first_leader == self._me.nid:
                 await clear(over.client, over.keys)
-                log.info("epoch %d is cleared away from etcd", number)
+                log.info("Deleted the data of epoch %d from etcd.", number)
         except WaypostError as error:
-            log.warning("what epoch %d left in etcd stays there: %s", number, error)
+            log.warning("Could not delete the data of epoch %d from etcd: %s", number, error)
         finally:
             over.client.close()
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Wait for what another part of this node brings about."""
-    while not condition():  # noqa: ASYNC110 - it is true a moment later, or the node ends
-        await asyncio.sleep(_LOOK_S)
+    """Poll until another task on this node makes ``condition`` true."""
+    while not condition():  # noqa: ASYNC110 - the wait is short or the node stops
+        await asyncio.sleep(_POLL_S)

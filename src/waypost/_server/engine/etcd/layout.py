@@ -1,24 +1,26 @@
-"""The keys of one epoch's log in etcd, what is in them, and what makes the order.
+"""The etcd keys and values that store the log of one epoch.
 
-Everything of an epoch is below ``P``, which names the cluster, the lineage and a digest of the Seal
-before: another registry, an old test or a forced epoch never meets it.
+All keys of an epoch share a prefix ``P``, which contains the cluster id, the lineage and a digest
+of the previous Seal (the entry that ends an epoch). The keys therefore never collide with those of
+another registry, an old test or a forced epoch.
 
-    P/init            what the log begins with: the index s before it, and a digest of the state
-    P/head            the ulid of the newest entry; its *version* counts the entries
-    P/log/<ulid>      an entry: its kind in one byte, then its payload
-    P/owner/<node>    the ulid of that node's newest entry; its version counts them
-    P/seal            the Seal's payload: no entry after it
+    P/init            the index s that precedes the log, and a digest of the state at s
+    P/head            the ULID of the newest entry; the key's *version* counts the entries
+    P/log/<ulid>      an entry: one byte for its kind, then its payload
+    P/owner/<node>    the ULID of the node's newest entry; the version counts its entries
+    P/seal            the payload of the Seal, after which no entry can be appended
     P/chunk/<ulid>/k  the state at s, in chunks
-    P/snap/<ulid>/k   a later state, in chunks
-    P/snaphead        which of them, and up to which entry
-    P/alive/<node>    leased: the nodes that live
-    P/expirer         leased: the one that expires the sessions of those that do not
+    P/snap/<ulid>/k   a snapshot of a later state, in chunks
+    P/snaphead        the current snapshot and the last entry that it covers
+    P/alive/<node>    a leased key for each live node
+    P/expirer         a leased key held by the node that expires the sessions of lost nodes
 
-*The index of an entry is ``s + version(P/head) - 1``*: making the layout puts the head once (that
-is s), and each entry puts it once more.  So indexes are contiguous, the same at every node, and go
-on where an earlier epoch ended, which no revision of etcd does.  The head is never deleted.
+The index of an entry is ``s + version(P/head) - 1``. Creating the log writes the head once, which
+corresponds to index s, and each entry writes it once more. Unlike etcd revisions, these indexes are
+contiguous and continue from the previous epoch. They are the same on every node. The head is never
+deleted while the epoch is in use.
 
-``<root>/current`` names the newest epoch, for nodes that know nothing but the prefix.
+``<root>/current`` identifies the newest epoch for nodes that are configured with only the prefix.
 """
 
 import hashlib
@@ -35,15 +37,16 @@ from waypost._server.interop.etcd.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
 CHUNK_BYTES: Final = 1_000_000
-"""Of a value; etcd takes requests of 1.5 MiB unless it is told otherwise."""
+"""Size of a state chunk. It must fit etcd's default request limit of 1.5 MiB."""
 BATCH_BYTES_MAX: Final = 1_400_000
+"""Maximum payload of an entry. It leaves room for the transaction within the 1.5 MiB limit."""
 FORMAT: Final = 1
 _T = TypeVar("_T")
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
 class Keys:
-    """The keys below one ``P``."""
+    """The etcd keys of one epoch."""
 
     def __init__(self, prefix: str) -> None:
         p = prefix.encode()
@@ -52,7 +55,7 @@ class Keys:
         self.head = p + b"/head"
         self.log = p + b"/log/"
         self.log_end = p + b"/log0"
-        """The range [head, log_end) holds head, init and log, and none of the bulk."""
+        """End of the range [head, log_end), which covers head, init and log but no state chunks."""
         self.seal = p + b"/seal"
         self.chunk = p + b"/chunk/"
         self.snap = p + b"/snap/"
@@ -63,31 +66,31 @@ class Keys:
         self._owner = p + b"/owner/"
 
     def entry(self, ulid: bytes) -> bytes:
-        """Of an entry."""
+        """Return the key of the log entry with this ULID."""
         return self.log + ulid
 
     def owner(self, node: str) -> bytes:
-        """Of a node that writes."""
+        """Return the key that records the latest write of a node."""
         return self._owner + node.encode()
 
     def living(self, node: str) -> bytes:
-        """Of a node that lives."""
+        """Return the leased key that marks a node as alive."""
         return self.alive + node.encode()
 
 
 def ballot_in(epoch: Epoch) -> Ballot:
-    """Of every entry of an epoch in etcd: there is one ballot, and it is etcd's."""
+    """Return the ballot shared by all entries of an etcd epoch, which has no elections."""
     return Ballot(epoch.number, 1, 0)
 
 
 def current_key(root: str) -> bytes:
-    """Where the newest epoch is named."""
+    """Return the key that identifies the newest epoch."""
     return f"{root.rstrip('/')}/current".encode()
 
 
 def keys_of(root: str, cluster: str, epoch: Epoch) -> Keys:
-    """The keys of an epoch."""
-    # Written out, so that the keys stay what they are when the structs get more fields.
+    """Return the keys of an epoch."""
+    # The fields are listed explicitly so that adding a struct field does not change the keys.
     members = {
         nid: (peer.name, peer.address, *([peer.key] if peer.key else []))
         for nid, peer in epoch.members.items()
@@ -114,15 +117,15 @@ class Init(msgspec.Struct, frozen=True):
     s: int
     seal_ballot: Ballot
     digest: str
-    """Of the state at s: its chunks, hashed."""
+    """The SHA-256 digest of the state at index s."""
     ulid: str
-    """Of the attempt whose chunks count."""
+    """The ULID of the upload that contains the state chunks."""
     chunks: int
     cluster_id: str
-    """Of the etcd that this was written to: a restored or swapped one has another."""
+    """The id of the etcd cluster, used to detect that etcd was restored or replaced."""
     uploader: str
     chain: int = 0
-    """Of the entry at s: what the first entry's ``prev`` is, in a node's copy of the log."""
+    """The chain hash of entry s, which is the first entry's ``prev`` in a node's local log."""
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):
@@ -136,11 +139,11 @@ class SnapshotHead(msgspec.Struct, frozen=True):
     digest: str
     bytes: int
     chain: int = 0
-    """Of the entry at ``index``, as in ``Init``."""
+    """The chain hash of the entry at ``index``."""
 
 
 class LogEntry(msgspec.Struct, frozen=True, gc=False):
-    """An entry where etcd has put it."""
+    """A log entry and its position in etcd."""
 
     version: int
     mod_revision: int
@@ -150,18 +153,18 @@ class LogEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 def new_ulid() -> bytes:
-    """Draw a ulid (github.com/ulid/spec): 48 bits of time, 80 of chance, in Crockford's base 32."""
+    """Generate a ULID (github.com/ulid/spec) from a 48-bit timestamp and 80 random bits."""
     value = (time.time_ns() // 1_000_000) << 80 | secrets.randbits(80)
     return "".join(_CROCKFORD[value >> shift & 31] for shift in range(125, -1, -5)).encode()
 
 
 def encode_entry(kind: int, payload: bytes) -> bytes:
-    """Make the value of an entry's key."""
+    """Encode a log entry as an etcd value."""
     return bytes((kind,)) + payload
 
 
 def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
-    """Put together what each transaction put: its head, and its entry, at one revision."""
+    """Yield the log entries in watch events, matching them to head updates by revision."""
     entries = {
         event.kv.mod_revision: event.kv
         for event in events
@@ -173,26 +176,29 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
             entry = entries.get(head.mod_revision)
             if entry is None or entry.key != keys.entry(head.value):
                 raise CorruptData(
-                    f"etcd: {keys.prefix}/head moved at revision {head.mod_revision} without an "
-                    "entry: somebody else writes below the prefix; find out who"
+                    f"The etcd key {keys.prefix}/head changed at revision {head.mod_revision} "
+                    "without a log entry. Find and stop the other program that writes under this "
+                    "prefix."
                 )
             yield at(keys, entry, head.version)
 
 
 def at(keys: Keys, kv: KeyValue, version: int) -> LogEntry:
-    """Read the key of an entry, of which the head's version is known."""
+    """Decode a log entry from its key-value pair and the corresponding version of the head."""
     if not kv.value:
-        raise CorruptData(f"etcd: {kv.key.decode()} is empty: somebody else wrote it")
+        raise CorruptData(
+            f"The etcd key {kv.key.decode()} is empty. Another program must have written it."
+        )
     ulid = kv.key[len(keys.log) :]
     return LogEntry(version, kv.mod_revision, ulid, kv.value[0], kv.value[1:])
 
 
 def decoded(value: bytes, kind: type[_T], key: bytes) -> _T:
-    """Read a value that people may read too."""
+    """Decode a JSON value, raising ``CorruptData`` if it is malformed."""
     try:
         return msgspec.json.decode(value, type=kind)
     except msgspec.MsgspecError as error:
         raise CorruptData(
-            f"etcd: {key.decode()} cannot be read ({error}): another program's, or a newer "
-            "version's; choose another prefix, or upgrade"
+            f"Cannot decode the etcd key {key.decode()} ({error}). It was written by another "
+            "program or a newer version. Choose another prefix, or upgrade Waypost."
         ) from None

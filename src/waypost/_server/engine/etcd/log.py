@@ -1,11 +1,14 @@
-"""The ordered log over etcd: append, one stream of entries, barrier, seal.
+"""An ordered log on top of etcd, with appends, read barriers and sealing.
 
-One watch over ``P/head`` and ``P/log/`` gives every entry once and in order; a connection that
-breaks is taken up where the log stands, and where etcd has compacted that away, what is missing is
-read, or a snapshot loaded.
+A single watch on ``P/head`` and ``P/log/`` (see ``layout``) delivers the entries. After a
+connection failure, the watch resumes from the last delivered entry. If etcd has compacted that
+revision, the missing entries or a snapshot are read instead.
 
-Always true: entries are handed over in the order of their indexes, each once; every token gets
-exactly one answer; nothing is handed over after a Seal.
+Invariants:
+
+- Each entry is delivered exactly once, in index order.
+- Each request id gets exactly one result.
+- Nothing is delivered after the Seal, the entry that ends the epoch.
 """
 
 import asyncio
@@ -25,47 +28,55 @@ from waypost.errors import CorruptData, TimedOut, Unavailable, WaypostError
 log = logging.getLogger("waypost.consensus.etcd")
 
 FRESH_S: Final = 1.0
-"""How often a node that hears nothing asks whether there is nothing to hear."""
+"""How often an idle node confirms that it is up to date.
+
+This limits the reported age of its data, at the cost of one small read.
+"""
 _RETRY_S: Final = 0.1
+"""Delay before reopening a failed watch. It is short because the node applies nothing meanwhile."""
 _LEAVE_S: Final = 2.0
+"""How long shutdown waits for writes in flight, so that an unreachable etcd cannot block it."""
 RESPONSE_TIMEOUT_S: Final = 15.0
-"""Of an entry that waits behind others which are given up one after the other: never longer."""
+"""Maximum time until an append has a result.
+
+Without this limit, queued appends would wait for each earlier one to time out (``WRITE_S``).
+"""
 _NO_REQUEST: Final = (0, 0.0)
 
 
 class EntryReceiver(Protocol):
-    """Who the entries are for."""
+    """The callbacks through which ``EtcdLog`` delivers entries and request results."""
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
-        """The entry at ``index``; ``token`` is 0 unless this log's ``append`` proposed it."""
+        """Handle the entry at ``index``. ``request_id`` is 0 unless this node appended it."""
         ...
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
-        """So much is missing that the state must be replaced: by the one after entry ``index``.
+        """Replace the state with a snapshot, because the missing entries are no longer available.
 
-        ``chain`` is that entry's.
+        ``index`` and ``chain`` are the index and chain hash of the last entry in the snapshot.
         """
         ...
 
     def refused(self, request_id: int, error: WaypostError) -> None:
-        """What was appended or asked for did not happen (``TimedOut``: or may have, or may yet)."""
+        """Handle a failed append or barrier. After ``TimedOut``, an append may still succeed."""
         ...
 
     def caught_up(self, request_id: int) -> None:
-        """All that was committed before ``barrier(token)`` has been handed over."""
+        """Complete a barrier. All entries committed before the barrier have been delivered."""
         ...
 
     def settled(self) -> None:
-        """The next batch can be taken."""
+        """Handle the end of a write, after which the next batch can be appended."""
         ...
 
     def ended(self, error: WaypostError) -> None:
-        """This node can follow the log no more; nothing that waits is answered after this."""
+        """Handle a fatal error. Requests that are still pending will get no result."""
         ...
 
 
 class EtcdLog:
-    """One node's part in the log of one epoch."""
+    """One node's connection to the etcd log of an epoch."""
 
     def __init__(
         self,
@@ -78,15 +89,15 @@ class EtcdLog:
         self.client = client
         self.keys = keys
         self.base = 0
-        """Index of the entry before the log."""
+        """The index of the last entry before this epoch's log."""
         self.position = Position(1, 0)
-        """How far the log was handed over."""
+        """The position up to which entries have been delivered."""
         self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
         self.entries_since_snapshot = 0
         self.is_sealed = False
         self.fresh_ns = 0
-        """What was handed over is no older than what was committed at this moment of the clock."""
+        """All entries committed before this clock time have been delivered."""
         self._clock = clock
         self._follower = follower
         self.writer = Writer(client, keys, node, self)
@@ -97,12 +108,12 @@ class EtcdLog:
         self.tasks: list[asyncio.Task[None]] = []
         self._failure: WaypostError | None = None
 
-    # Life
+    # Lifecycle
 
     async def start(self, found: Found) -> None:
-        """Hand over what was found, take this node's name over, and follow the log from there."""
+        """Deliver the contents of ``found``, claim this node's name, and follow the log."""
         self.base = found.init.s
-        self.position = Position(1, 0)  # an earlier start may have failed half-way
+        self.position = Position(1, 0)  # An earlier start may have failed halfway.
         await self._take(found)
         if self.is_sealed:
             return
@@ -114,49 +125,53 @@ class EtcdLog:
         ]
 
     async def stop(self) -> None:
-        """Finish what is on its way, and leave; the caller answers for what is not."""
-        goes_in_peace = self._failure is None and self.is_started
+        """Finish the writes in flight and stop. The caller must fail any remaining requests."""
+        is_graceful = self._failure is None and self.is_started
         try:
             async with asyncio.timeout(_LEAVE_S):
-                if goes_in_peace:
+                if is_graceful:
                     await self.writer.drained()
         except TimeoutError:
-            log.warning("left etcd with a write under way")
+            log.warning("Disconnected from etcd with a write still in flight.")
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-        if goes_in_peace:
+        if is_graceful:
             try:
                 await self.writer.give_back()
             except WaypostError as error:
-                log.info("the name of this node stays taken until its next start: %s", error)
+                log.info(
+                    "Could not release this node's name in etcd. It remains claimed until "
+                    "the next start: %s",
+                    error,
+                )
 
-    # Using it
+    # Status and requests
 
     @property
     def index(self) -> int:
-        """Of the last entry handed over."""
+        """The index of the last delivered entry."""
         return self._index(self.position.version)
 
     @property
     def is_started(self) -> bool:
-        """Whether it is followed, and takes appends."""
+        """Whether the log is being followed and accepts appends."""
         return bool(self.tasks)
 
     @property
     def is_busy(self) -> bool:
-        """An entry is on its way: what comes now should pile up into the next."""
+        """Whether an append is in flight, in which case new commands should be batched."""
         return self.writer.is_busy
 
     @property
     def is_writable(self) -> bool:
-        """Whether an append has a chance."""
+        """Whether the log is open and etcd is reachable."""
         is_open = self.is_started and self._failure is None and not self.is_sealed
         return is_open and self.writer.is_reachable
 
     @property
     def transactions(self) -> tuple[int, float]:
-        """How many entries were put, and the seconds that it took in all."""
+        """The number of entries written and the total time that this took, in seconds."""
         return self.writer.transactions, self.writer.seconds
 
     def append(
@@ -167,11 +182,17 @@ class EtcdLog:
         kind: int = KIND_BATCH,
         guard: tuple[bytes, int] | None = None,
     ) -> None:
-        """Propose an entry; with a guard only as long as that key was created at that revision."""
+        """Propose an entry.
+
+        ``guard`` is a key and a revision. If it is set, the entry is only appended while the key
+        still has that creation revision.
+        """
         if self._failure is not None:
             self._follower.refused(request_id, self._failure)
         elif self.is_sealed:
-            error = Unavailable("the log is sealed, and goes on elsewhere: retry in a moment")
+            error = Unavailable(
+                "The log is sealed and continues in a new epoch. Retry in a moment."
+            )
             self._follower.refused(request_id, error)
         else:
             item = new_item(request_id, kind, payload, guard)
@@ -179,25 +200,25 @@ class EtcdLog:
             self.writer.put(item)
 
     def barrier(self, request_id: int) -> None:
-        """Ask for ``caught_up(token)``: a linearizable read."""
+        """Start a linearizable read, which completes with a call to ``caught_up(request_id)``."""
         if self._failure is not None:
             self._follower.refused(request_id, self._failure)
             return
         self._barriers.append(request_id)
         self._read_wanted.set()
 
-    # What the writer tells
+    # Callbacks from the writer
 
     def not_put(self, item: Item, error: WaypostError) -> None:
-        """Pass on that an item is not in the log, or may not be."""
+        """Notify the receiver that an append failed or has an unknown outcome."""
         if self._request_ids.pop(item.ulid, None) is not None:
             self._follower.refused(item.request_id, error)
 
     def settled(self) -> None:
-        """Pass on that the next batch can be taken."""
+        """Notify the receiver that the next batch can be appended."""
         self._follower.settled()
 
-    # Following
+    # Following the log
 
     async def _watch(self) -> None:
         is_broken = False
@@ -211,26 +232,28 @@ class EtcdLog:
                     if self._took_seal(response):
                         return
             except Compacted:
-                log.warning("etcd has compacted what this node was to hear: reading it")
-                await self._read_on()
+                log.warning(
+                    "The watch fell behind etcd's compaction. Reading the missed entries directly."
+                )
+                await self._read_missed()
             except Unavailable as error:
                 level = logging.DEBUG if is_broken else logging.WARNING
-                log.log(level, "the watch of the log broke: %s", error)
+                log.log(level, "The watch on the etcd log failed: %s", error)
                 is_broken = True
                 await asyncio.sleep(_RETRY_S)
 
     def _took_seal(self, response: rpc.WatchResponse) -> bool:
         for entry in entries_in(self.keys, response.events):
-            self._hand_over(entry)
+            self._deliver(entry)
         self._pass_barriers()
         return self.is_sealed
 
-    def _hand_over(self, entry: LogEntry) -> None:
+    def _deliver(self, entry: LogEntry) -> None:
         expected = self.position.version + 1
         if entry.version != expected:
             raise CorruptData(
-                f"etcd: {self.keys.prefix}/head came to version {entry.version} after "
-                f"{expected - 1}: it was deleted, or etcd was restored from a backup"
+                f"The etcd key {self.keys.prefix}/head jumped from version {expected - 1} to "
+                f"{entry.version}. The key was deleted, or etcd was restored from a backup."
             )
         self.position = Position(entry.version, entry.mod_revision)
         self.bytes_since_snapshot += len(entry.payload)
@@ -239,8 +262,8 @@ class EtcdLog:
         self.is_sealed = entry.kind == KIND_SEAL
         self._follower.entry(self._index(entry.version), entry.kind, entry.payload, request_id)
 
-    async def _read_on(self) -> None:
-        """Read what the watch can no longer tell."""
+    async def _read_missed(self) -> None:
+        """Read and deliver the entries that the watch missed because of compaction."""
         try:
             found = await read(self.client, self.keys, self.position)
         except Unavailable as error:
@@ -250,11 +273,16 @@ class EtcdLog:
         await self._take(found)
 
     async def _take(self, found: Found) -> None:
-        """Hand over what was read; first a state, if the follower lacks what led to it."""
+        """Deliver the snapshot in ``found``, if there is one, and then its entries."""
         begun, init = found.snapshot, found.init
         if found.chunks:
-            # What became of our own entries below a snapshot is in it, but not their outcomes.
-            self._fail_requests(TimedOut("the change was overtaken: ask for the state"))
+            # The snapshot may include this node's pending appends, but not their results.
+            self._fail_requests(
+                TimedOut(
+                    "The outcome of the change is unknown because the node had to load a "
+                    "snapshot. Check the current state before retrying."
+                )
+            )
             index, chain = (init.s, init.chain) if begun is None else (begun.index, begun.chain)
             await self._follower.restored(index, chain, found.chunks)
         if begun is not None:
@@ -262,14 +290,14 @@ class EtcdLog:
             self.position = Position(begun.version, begun.mod_revision)
             self.bytes_since_snapshot = self.entries_since_snapshot = 0
         for entry in found.entries:
-            self._hand_over(entry)
+            self._deliver(entry)
         self.position = found.position
         self._pass_barriers()
 
-    # Reads
+    # Linearizable reads
 
     async def _confirm(self) -> None:
-        """Ask for the head, for all barriers that wait at once; and now and then for nobody."""
+        """Read the head once for all waiting barriers, and at least every ``FRESH_S`` seconds."""
         while True:
             try:
                 async with asyncio.timeout(FRESH_S):
@@ -280,7 +308,7 @@ class EtcdLog:
             self._fail_late_requests()
             request_ids, self._barriers = self._barriers, []
             requested_at, requested_ns = asyncio.get_running_loop().time(), self._clock()
-            known = self.position.version  # the watch may run ahead of the answer
+            known = self.position.version  # The watch may advance during the read.
             try:
                 response = await self.client.snapshot_of(
                     [
@@ -290,7 +318,9 @@ class EtcdLog:
                     ]
                 )
             except (Unavailable, Compacted) as error:
-                failed = Unavailable(f"no majority of etcd confirmed the read: {error}")
+                failed = Unavailable(
+                    f"The read was not confirmed by a majority of etcd members: {error}"
+                )
                 for request_id in request_ids:
                     self._follower.refused(request_id, failed)
                 self.writer.on_no_response(requested_at)
@@ -298,16 +328,19 @@ class EtcdLog:
             self.writer.on_response()
             head, owner, seal = (each.one for each in response.ranges)
             if seal.create_revision and not head.create_revision:
-                # Everyone else has left, and what is left is a tombstone.
-                over = Unavailable("the log has ended, and goes on elsewhere: retry in a moment")
+                # The other nodes have moved to the next epoch and deleted this log.
+                over = Unavailable(
+                    "The log has ended and continues in a new epoch. Retry in a moment."
+                )
                 for request_id in request_ids:
                     self._follower.refused(request_id, over)
                 continue
             self.writer.check_owner(owner)
             if head.version < known:
                 raise CorruptData(
-                    f"etcd: {self.keys.prefix}/head stands at version {head.version}, and this "
-                    f"node has seen {known}: etcd was restored from a backup"
+                    f"The etcd key {self.keys.prefix}/head is at version {head.version}, but this "
+                    f"node has already seen version {known}. This means that etcd was restored "
+                    "from a backup."
                 )
             self._passing.append((head.version, requested_ns, request_ids))
             self._pass_barriers()
@@ -319,17 +352,19 @@ class EtcdLog:
             for request_id in request_ids:
                 self._follower.caught_up(request_id)
 
-    # Ends
+    # Failures
 
     async def _guarded(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
             await part()
-        except Exception as error:  # noqa: BLE001 - whatever it is, this node is of no use any more
+        except Exception as error:  # noqa: BLE001 - any error here is fatal
             if self._failure is None:
                 failure = (
-                    error if isinstance(error, WaypostError) else CorruptData(f"etcd: {error!r}")
+                    error
+                    if isinstance(error, WaypostError)
+                    else CorruptData(f"Unexpected error in the etcd log: {error!r}")
                 )
-                log.critical("this node can follow the log in etcd no more: %r", error)
+                log.critical("This node can no longer follow the log in etcd: %r", error)
                 self._failure = failure
                 self._request_ids.clear()
                 self._barriers, self._passing = [], []
@@ -341,14 +376,17 @@ class EtcdLog:
             self._follower.refused(request_id, error)
 
     def _fail_late_requests(self) -> None:
-        """Answer for what etcd has taken and the watch does not bring."""
+        """Fail the appends that the watch has not delivered within ``RESPONSE_TIMEOUT_S``."""
         now = time.monotonic()
         while self._request_ids:
             ulid, (request_id, until) = next(iter(self._request_ids.items()))
             if until > now:
                 return
             del self._request_ids[ulid]
-            error = TimedOut("etcd has not told the change: ask for the state before retrying")
+            error = TimedOut(
+                "Timed out waiting for etcd to confirm the change. Check the current state "
+                "before retrying."
+            )
             self._follower.refused(request_id, error)
 
     def _index(self, version: int) -> int:

@@ -1,7 +1,9 @@
-"""What the log holds, read at one revision of etcd: a node's start, and its return after a gap.
+"""Reading the log at a single etcd revision, at startup or after the watch has missed entries.
 
-Always true: what is returned goes on exactly where the caller stands, or begins with a snapshot;
-as many entries are there as the version of the head says, or ``CorruptData`` is raised.
+Invariants:
+
+- The result either continues exactly from the caller's position or starts with a snapshot.
+- The number of entries matches the version of the head key. Otherwise ``CorruptData`` is raised.
 """
 
 import asyncio
@@ -16,54 +18,63 @@ from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
 _PAGE: Final = 32
-"""Keys of a page: of the largest values, some 45 MB."""
+"""Keys per range request. With entries of the maximum size, a response is about 45 MB."""
 _ATTEMPTS: Final = 20
+"""Maximum attempts to read the log. Only constant compaction can interrupt this many reads."""
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
-    """Where a reader stands: the head's version, and etcd's revision after which to go on."""
+    """A position in the log, given as the head's version and the last etcd revision read."""
 
     version: int
     revision: int
 
 
 class Found(msgspec.Struct, frozen=True):
-    """What ``read`` found."""
+    """The result of ``read``."""
 
     init: Init
     snapshot: SnapshotHead | None
-    """To begin with, if the reader must; None: it goes on where it stands, or at the beginning."""
+    """The snapshot that precedes ``entries``, or None if they continue from the reader's position
+    or from the start of the log.
+    """
     chunks: list[bytes]
-    """The state: of the snapshot, or that at s; empty if the reader holds as much."""
+    """The state to restore, from the snapshot or the start of the log. Empty if it is not needed.
+    """
     entries: list[LogEntry]
     position: Position
-    """Where the reader stands when it has taken all of it."""
+    """The reader's position after it has applied this result."""
 
 
 async def read(
     client: EtcdClient, keys: Keys, after: Position | None, *, held: int = 0
 ) -> Found | None:
-    """Read what a reader at ``after`` lacks (None: everything); None if there is no log.
+    """Read the log after position ``after``, or the whole log if ``after`` is None.
 
-    A reader that holds the log up to a version, but does not know of which revision that is, gives
-    it as ``held``: it is given all entries that are left, and a state only if it lacks one.
+    A reader that has the log up to some head version, but not the matching etcd revision, passes
+    that version as ``held``. It then receives all retained entries, and a state only if it needs
+    one.
 
-    Raises ``CorruptData`` when the log is not the one that the reader knew, or is damaged.
+    Returns:
+        The missing part of the log, or None if the log does not exist.
+
+    Raises:
+        CorruptData: The log is damaged, or is not the log that the reader saw before.
     """
     for _ in range(_ATTEMPTS):
         try:
             return await _read(client, keys, after, held)
         except Compacted:
-            await asyncio.sleep(0.05)  # the user's etcd compacts while this reads: begin anew
+            await asyncio.sleep(0.05)  # The revision was compacted mid-read, so start over.
     raise TimedOut(
-        "etcd: its history is compacted faster than the log can be read: compact less often"
+        "The etcd history is compacted faster than the log can be read. Compact etcd less often."
     )
 
 
 async def read_chunks(
     client: EtcdClient, prefix: bytes, ulid: str, count: int, digest: str, *, revision: int = 0
 ) -> list[bytes]:
-    """Read a state back, and check that it is what was written."""
+    """Read the chunks of a state and verify their digest."""
     chunks: list[bytes] = []
     state = hashlib.sha256()
     for k in range(count):
@@ -73,14 +84,14 @@ async def read_chunks(
         chunks.append(found.value)
     if state.hexdigest() != digest:
         raise CorruptData(
-            f"etcd: the state below {prefix.decode()}{ulid} is not the one that was written there: "
-            "somebody else wrote or deleted below the prefix; restore etcd from a backup"
+            f"The state under {prefix.decode()}{ulid} in etcd does not match its digest. Another "
+            "program changed or deleted keys under this prefix. Restore etcd from a backup."
         )
     return chunks
 
 
 def chunk_key(prefix: bytes, ulid: str, k: int) -> bytes:
-    """Name one chunk of a state."""
+    """Return the key of chunk ``k`` of a state."""
     return b"%s%s/%06d" % (prefix, ulid.encode(), k)
 
 
@@ -92,19 +103,20 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     init_kv, head, snap_kv, seal = (each.one for each in response.ranges)
     if not init_kv.create_revision:
         if after is not None:
-            raise CorruptData(f"etcd: {keys.prefix} is gone: somebody deleted the registry's log")
+            raise CorruptData(f"The registry's log under {keys.prefix} was deleted from etcd.")
         return None
     init = decoded(init_kv.value, Init, keys.init)
     if seal.create_revision and not head.create_revision:
         raise Unavailable(
-            f"etcd: the log in {keys.prefix} has ended, and goes on elsewhere: ask another node"
+            f"The etcd log under {keys.prefix} has ended and continues in a new epoch. Try "
+            "another node."
         )
     seen = max(held, after.version if after else 1)
     if not head.create_revision or head.version < seen:
         raise CorruptData(
-            f"etcd: {keys.prefix}/head stands at version {head.version}, and this node has seen "
-            f"{seen}: etcd was restored from a backup, or the key was "
-            "deleted"
+            f"The etcd key {keys.prefix}/head is at version {head.version}, but this node has "
+            f"already seen version {seen}. The key was deleted, or etcd was restored from a "
+            "backup."
         )
     snapshot = (
         decoded(snap_kv.value, SnapshotHead, keys.snaphead) if snap_kv.create_revision else None
@@ -138,7 +150,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
 async def _entries(
     client: EtcdClient, keys: Keys, start: Position, version: int, revision: int
 ) -> list[LogEntry]:
-    """Read the entries above ``start``: ordered by their revision, numbered by their rank."""
+    """Read the entries after ``start``, and number them in revision order."""
     found: list[rpc.KeyValue] = []
     key = keys.log
     while version > start.version:
@@ -157,9 +169,9 @@ async def _entries(
         key = page.kvs[-1].key + b"\0"
     if len(found) != version - start.version:
         raise CorruptData(
-            f"etcd: {keys.prefix}/log holds {len(found)} entries where the head counts "
-            f"{version - start.version}: somebody else deleted or wrote below the prefix; restore "
-            "etcd from a backup"
+            f"Expected {version - start.version} entries under {keys.prefix}/log in etcd, but "
+            f"found {len(found)}. Another program changed or deleted keys under this prefix. "
+            "Restore etcd from a backup."
         )
     found.sort(key=lambda kv: kv.mod_revision)
     return [at(keys, kv, start.version + 1 + rank) for rank, kv in enumerate(found)]

@@ -1,7 +1,8 @@
-"""Who makes the log in etcd, and how a node finds it.
+"""Creating, finding and deleting the log of an epoch in etcd.
 
-Always true: however many nodes begin at once, one of them makes the layout (a transaction that
-only creates decides it), and every one, that one too, reads it back and compares before it appends.
+If several nodes start concurrently, a create-only transaction ensures that exactly one of them
+creates the log. Every node, including the creator, reads the log back and validates it before
+appending.
 """
 
 import asyncio
@@ -31,11 +32,15 @@ from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
 
 _ATTEMPTS: Final = 5
+"""Maximum attempts per setup step.
+
+Success takes two (write, read back), and the rest allow for timeouts.
+"""
 _ENGINE: Final = "etcd"
 
 
 class State(msgspec.Struct, frozen=True):
-    """A state as it lies in etcd: so many chunks under a ulid, and their digest."""
+    """The location, chunk count, digest and size of a state that was uploaded to etcd."""
 
     ulid: str
     chunks: int
@@ -46,9 +51,9 @@ class State(msgspec.Struct, frozen=True):
 async def find_epoch(
     client: EtcdClient, root: str, node: str, *, accept_restored: bool = False
 ) -> tuple[str, Epoch]:
-    """Find the newest epoch below ``root`` and its cluster, or begin a registry there.
+    """Return the cluster id and the newest epoch under ``root``, creating a registry if needed.
 
-    With ``accept_restored`` an etcd that was restored from a backup is taken for what it holds.
+    If ``accept_restored`` is set, an etcd that was restored from a backup is accepted as it is.
     """
     key = current_key(root)
     for _ in range(_ATTEMPTS):
@@ -57,8 +62,8 @@ async def find_epoch(
             current = decoded(found.value, Current, key)
             if current.format != FORMAT:
                 raise Invalid(
-                    f"etcd: {key.decode()} was written by a newer version (format "
-                    f"{current.format}): upgrade waypost, or choose another prefix",
+                    f"The etcd key {key.decode()} was written by a newer version (format "
+                    f"{current.format}). Upgrade Waypost, or choose another prefix.",
                     field="etcd-prefix",
                 )
             epoch = decode_epoch(current.epoch)
@@ -71,8 +76,8 @@ async def find_epoch(
         try:
             await client.txn([rpc.created_at(key, 0)], [rpc.put(key, _current(cluster, epoch))])
         except TimedOut:
-            continue  # whether it got in, the next look tells
-    raise TimedOut(f"etcd at {client.endpoint} answers too slowly to begin a registry: try again")
+            continue  # The next read shows whether the write succeeded.
+    raise TimedOut(f"Timed out creating the registry in etcd at {client.endpoint}. Try again.")
 
 
 async def open_epoch(
@@ -87,15 +92,17 @@ async def open_epoch(
     chain: int = 0,
     is_member: bool = False,
 ) -> Found:
-    """Make the log of an epoch unless it is made, and read all that this node lacks of it.
+    """Create the log of an epoch if it does not exist, and read the part that this node is missing.
 
-    ``held`` is as in ``read``; with 1 the node stands at the beginning, s, and may make the log:
-    ``state`` gives the state there, and ``chain`` is that of the entry at s.  A member applied that
-    state itself, so it must be the one that etcd has, and its cluster has tried this etcd already.
+    ``held`` has the same meaning as in ``read``. If it is 1, the node is at the start of the log
+    and may create it. ``state`` then returns the initial state, and ``chain`` is the chain hash of
+    the preceding entry. For a cluster member (``is_member``), that state must match the one in
+    etcd, and the preflight check is skipped because the cluster has already run it.
 
-    Raises ``CorruptData`` when what is there is not of this epoch, or not this state, ``Invalid``
-    when the prefix is another registry's, or this etcd cannot carry one, and ``Unavailable`` when
-    another node is to make the log first.
+    Raises:
+        CorruptData: The log in etcd belongs to another epoch or starts from a different state.
+        Invalid: The prefix belongs to another registry, or etcd failed the preflight check.
+        Unavailable: Another node must create the log first.
     """
     keys = keys_of(root, cluster, epoch)
     s = epoch.first - 1
@@ -111,11 +118,13 @@ async def open_epoch(
             return found
         if held > 1:
             raise CorruptData(
-                f"etcd: {keys.prefix} is gone, and this node has seen {held} entries of it: "
-                "somebody deleted the registry's log; restore etcd from a backup"
+                f"The registry's log under {keys.prefix} was deleted from etcd after this node "
+                f"had seen {held} entries. Restore etcd from a backup."
             )
         if not held:
-            raise Unavailable(f"{keys.prefix} is not begun yet: it is tried again")
+            raise Unavailable(
+                f"The log under {keys.prefix} has not been created yet. This node will retry."
+            )
         named = (await client.range(rpc.range_request(current))).one
         _check_root(root, cluster, current, named)
         if not is_member:
@@ -146,21 +155,21 @@ async def open_epoch(
                 ],
             )
         except TimedOut:
-            continue  # whether it got in, reading it back tells
+            continue  # The next read shows whether the write succeeded.
         if not response.succeeded:
             prefix = keys.chunk + uploaded.ulid.encode()
             await client.delete(prefix + b"/", prefix + b"0")
-    raise TimedOut(f"etcd at {client.endpoint} answers too slowly to begin a log: try again")
+    raise TimedOut(f"Timed out creating the log in etcd at {client.endpoint}. Try again.")
 
 
 async def clear(client: EtcdClient, keys: Keys) -> None:
-    """Delete what an epoch that is over has left, once the next one is released.
+    """Delete the data of a sealed epoch that no node still needs.
 
-    ``P/init`` and ``P/seal`` stay: nobody can begin that epoch again, and latecomers learn from the
-    Seal where the log goes on.
+    ``P/init`` is kept so that the epoch cannot be created again. ``P/seal`` is kept so that nodes
+    that return later can find the next epoch.
     """
     seal = (await client.range(rpc.range_request(keys.seal))).one
-    assert seal.create_revision, "an epoch that is not sealed is not over"
+    assert seal.create_revision, "Only a sealed epoch may be deleted."
     prefix = keys.prefix.encode()
     await client.delete(prefix + b"/", keys.init)
     await client.delete(keys.init + b"\0", keys.seal)
@@ -168,7 +177,7 @@ async def clear(client: EtcdClient, keys: Keys) -> None:
 
 
 async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> State:
-    """Write a state in chunks, below a ulid of its own, and read it back."""
+    """Write the chunks of a state under a new ULID, and verify them by reading them back."""
     ulid = new_ulid().decode()
     digest = hashlib.sha256()
     count = size = 0
@@ -176,7 +185,7 @@ async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> 
         request = [rpc.put(chunk_key(prefix, ulid, count), chunk)]
         for attempt in range(_ATTEMPTS):
             try:
-                await client.txn([], request)  # a chunk may be put twice
+                await client.txn([], request)  # Writing a chunk is idempotent.
                 break
             except TimedOut:
                 if attempt == _ATTEMPTS - 1:
@@ -189,7 +198,7 @@ async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> 
 
 
 def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
-    """Make chunks of ``CHUNK_BYTES`` of whatever slices come."""
+    """Regroup byte strings of any size into chunks of ``CHUNK_BYTES``."""
     rest = bytearray()
     for chunk in chunks:
         rest += chunk
@@ -203,29 +212,31 @@ def in_chunks(chunks: Iterable[bytes]) -> Iterable[bytes]:
 def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> None:
     if named.create_revision and decoded(named.value, Current, key).cluster != cluster:
         raise Invalid(
-            f"etcd: another registry is below {root}: choose another prefix", field="etcd-prefix"
+            f"The etcd prefix {root} is used by another registry. Choose another prefix.",
+            field="etcd-prefix",
         )
 
 
 def _compare(client: EtcdClient, keys: Keys, init: Init, epoch: Epoch) -> None:
-    """Raise unless the log that begins with ``init`` is that of ``epoch``, in this very etcd."""
+    """Raise an error unless ``init`` belongs to ``epoch`` and was written to this etcd cluster."""
     if init.format != FORMAT:
         raise Invalid(
-            f"etcd: {keys.prefix} was written by a newer version (format {init.format}): upgrade "
-            "waypost to open it",
+            f"The etcd log under {keys.prefix} was written by a newer version (format "
+            f"{init.format}). Upgrade Waypost to open it.",
             field="etcd-prefix",
         )
     if init.s != epoch.first - 1 or init.seal_ballot != epoch.seal_ballot:
         raise CorruptData(
-            f"etcd: {keys.prefix} goes on after entry {init.s}, and this registry after "
-            f"{epoch.first - 1}: its log is another one; do not start this node"
+            f"The etcd log under {keys.prefix} continues from entry {init.s}, but this registry "
+            f"continues from entry {epoch.first - 1}. They are different logs, so do not start "
+            "this node."
         )
     if init.cluster_id != f"{client.cluster_id:x}":
         raise CorruptData(
-            f"etcd at {client.endpoint} is cluster {client.cluster_id:x}, and the registry's log "
-            f"was begun in cluster {init.cluster_id}: it was swapped, or restored from a backup; "
-            "what was acknowledged since is lost; to go on with what is there, start one node "
-            "once with --accept-data-loss"
+            f"The etcd at {client.endpoint} has cluster id {client.cluster_id:x}, but the "
+            f"registry's log was created in cluster {init.cluster_id}. It was swapped or restored "
+            "from a backup, so later acknowledged writes are lost. To continue with the "
+            "remaining data, start one node once with --accept-data-loss."
         )
 
 
@@ -236,13 +247,13 @@ async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None
         await asyncio.sleep(0)
     if digest.hexdigest() != init.digest:
         raise CorruptData(
-            f"etcd: the state that {keys.prefix} begins with, from node {init.uploader!r}, is not "
-            "the one of this node: one of them has diverged; stop both and compare them"
+            f"The initial state under {keys.prefix} in etcd, uploaded by node {init.uploader!r}, "
+            "has diverged from this node's state. Stop both nodes and compare their data."
         )
 
 
 async def _accept(client: EtcdClient, keys: Keys) -> None:
-    """Note that the log goes on in this etcd, although it is not the one that it began in."""
+    """Record the current etcd cluster id in the log, so that a restored etcd is accepted."""
     found = (await client.range(rpc.range_request(keys.init))).one
     if not found.create_revision:
         return

@@ -1,10 +1,11 @@
-"""Which nodes live, and which of them is the expirer of the others' sessions.
+"""Node liveness and election of the expirer, based on etcd leases.
 
-Each node holds a lease of etcd, and puts ``P/alive/<node>`` under it; when it stops renewing, the
-key goes.  The node that is the first to put ``P/expirer`` holds that key in the same way.
+Each node attaches the key ``P/alive/<node>`` to its etcd lease, so the key disappears when the node
+stops renewing. The first node to create ``P/expirer`` with its lease becomes the expirer, which
+expires the sessions of lost nodes.
 
-Always true: the expirer's transactions compare the revision at which it put its key (``guard``), so
-one that was cut off and replaced changes nothing, whatever it believes.
+The expirer's transactions are conditional on the creation revision of its key (``guard``). An
+expirer that was partitioned and replaced therefore cannot expire anything.
 """
 
 import asyncio
@@ -20,15 +21,18 @@ from waypost.errors import WaypostError
 log = logging.getLogger("waypost.consensus.etcd")
 
 Guard = tuple[bytes, int]
-"""A key, and the revision at which it was created."""
+"""An etcd key and its creation revision."""
 
 LEASE_S: Final = 5
+"""TTL of a node's lease. It outlasts a typical etcd election, yet a lost node is noticed soon."""
 RENEW_S: Final = 1.5
+"""Interval between lease renewals. The lease survives two failed renewals in a row."""
 _RETRY_S: Final = 0.5
+"""Delay after a failed etcd request, which allows several retries within one lease."""
 
 
 class NodeLeases:
-    """The nodes that live, as etcd knows them."""
+    """Maintains this node's etcd lease and tracks the live nodes."""
 
     def __init__(
         self,
@@ -39,7 +43,7 @@ class NodeLeases:
         clock: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
-        """``on_change`` is called when a node came or went."""
+        """Set up the tracker. ``on_change`` is called whenever a node joins or leaves."""
         self._client = client
         self._keys = keys
         self._node = node
@@ -48,45 +52,51 @@ class NodeLeases:
         self._lease = 0
         self._tasks: list[asyncio.Task[None]] = []
         self.alive: dict[str, str] = {node: address}
-        """Who lives, and where its native port is."""
+        """The native API address of each live node, by name."""
         self.lost_ns: dict[str, int] = {}
-        """When those that were seen alive were lost."""
+        """The clock time at which each previously live node was lost, by name."""
         self._on_change = on_change
         self.guard: Guard | None = None
-        """This node is the expirer: the key, and the revision at which it put it."""
+        """The expirer key and its creation revision if this node is the expirer, otherwise None."""
 
     async def start(self) -> None:
-        """Show that this node lives; returns when etcd knows it."""
+        """Register this node as alive, retrying until etcd accepts it, and start tracking."""
         while not self._lease:
             try:
                 await self._renew()
             except WaypostError as error:
-                log.warning("etcd has not taken this node's lease: %s", error)
+                log.warning("Could not obtain an etcd lease for this node: %s", error)
                 await asyncio.sleep(_RETRY_S)
-        self._tasks = [asyncio.create_task(part) for part in (self._keep(), self._follow())]
+        self._tasks = [
+            asyncio.create_task(part) for part in (self._keep_renewing(), self._follow())
+        ]
 
     def vanish(self) -> None:
-        """Show nothing any more: the others see it when the lease is over."""
+        """Stop renewing the lease without revoking it, so that it expires after its TTL."""
         for task in self._tasks:
             task.cancel()
 
     async def stop(self) -> None:
-        """Leave: the others see it at once."""
+        """Revoke the lease, so that the other nodes see this node leave immediately."""
         self.vanish()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._lease:
             try:
                 await self._client.revoke(self._lease)
             except WaypostError as error:
-                log.info("the others will see that this node left in %d s: %s", LEASE_S, error)
+                log.info(
+                    "Could not revoke this node's etcd lease, which will expire in %d s: %s",
+                    LEASE_S,
+                    error,
+                )
 
-    async def _keep(self) -> None:
+    async def _keep_renewing(self) -> None:
         while True:
             await asyncio.sleep(RENEW_S)
             try:
                 await self._renew()
             except WaypostError as error:
-                log.warning("etcd has not renewed this node's lease: %s", error)
+                log.warning("Could not renew this node's etcd lease: %s", error)
 
     async def _renew(self) -> None:
         if self._lease and await self._client.keep_alive(self._lease):
@@ -101,15 +111,15 @@ class NodeLeases:
     async def _follow(self) -> None:
         while True:
             try:
-                await self._look()
+                await self._read_and_watch()
             except Compacted:
                 continue
             except WaypostError as error:
-                log.info("who lives is not known for a moment: %s", error)
+                log.info("Could not read the list of live nodes from etcd, will retry: %s", error)
                 await asyncio.sleep(_RETRY_S)
 
-    async def _look(self) -> None:
-        """Read who lives, and follow it, until something breaks."""
+    async def _read_and_watch(self) -> None:
+        """Read the live nodes and the expirer key, then watch them until an error occurs."""
         keys = self._keys
         response = await self._client.snapshot_of(
             [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.expirer)]
@@ -117,38 +127,39 @@ class NodeLeases:
         living, expirer = response.ranges
         known = set(self.alive)
         for kv in living.kvs:
-            known.discard(self._came(kv))
+            known.discard(self._mark_alive(kv))
         for name in sorted(known):
-            self._went(name)
+            self._mark_lost(name)
         self._on_change()
         if not expirer.kvs:
             await self._apply_for_expirer()
         elif expirer.one.value == _value(self._node, self._lease):
-            self.guard = (keys.expirer, expirer.one.create_revision)  # its answer was lost
+            self.guard = (keys.expirer, expirer.one.create_revision)  # The response was lost.
         start = response.header.revision + 1
-        # One range for both; what else lies in it is written before there are nodes.
+        # One range covers both the liveness keys and the expirer key. The other keys in that range
+        # are written before any node joins.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for update in self._client.watch(request):
             for event in update.events:
                 if event.kv.key.startswith(keys.alive):
                     if event.is_delete:
-                        self._went(self._name(event.kv.key))
+                        self._mark_lost(self._name(event.kv.key))
                     else:
-                        self._came(event.kv)
+                        self._mark_alive(event.kv)
                     self._on_change()
                 elif event.kv.key == keys.expirer and event.is_delete:
                     await self._apply_for_expirer()
 
-    def _came(self, kv: rpc.KeyValue) -> str:
+    def _mark_alive(self, kv: rpc.KeyValue) -> str:
         name = self._name(kv.key)
         self.alive[name] = kv.value.decode(errors="replace")
         self.lost_ns.pop(name, None)
         return name
 
-    def _went(self, name: str) -> None:
+    def _mark_lost(self, name: str) -> None:
         if self.alive.pop(name, None) is not None:
             self.lost_ns[name] = self._clock()
-            log.info("node %r is gone", name)
+            log.info("Node %r left or lost its etcd lease.", name)
 
     async def _apply_for_expirer(self) -> None:
         key = self._keys.expirer
@@ -163,5 +174,5 @@ class NodeLeases:
 
 
 def _value(node: str, lease: int) -> bytes:
-    """Tell one run of a node from another."""
+    """Return a value for the expirer key that is unique to this node and lease."""
     return f"{node} {lease:x}".encode()

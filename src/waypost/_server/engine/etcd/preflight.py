@@ -1,6 +1,7 @@
-"""Whether an etcd can carry the registry: asked by each node with its own credentials, beforehand.
+"""Preflight checks that an etcd cluster can store the registry.
 
-Every finding is one sentence that names what is missing and what to do.  Nothing is left behind.
+Each node runs the checks with its own credentials, and deletes its test keys afterward. Each
+finding describes one problem and, where possible, its fix.
 """
 
 import asyncio
@@ -14,16 +15,18 @@ from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Invalid, WaypostError
 
 QUOTA_DEFAULT: Final = 2 << 30
-"""Of etcd's database, unless its operator has set another; its API does not tell."""
+"""The default size limit of etcd's database. The API does not report the configured limit."""
 _OPERATIONS: Final = 100
-_WATCH_S: Final = 5.0
+"""Operations in the test transaction. This matches the largest transaction in ``snapshots``."""
+_TIMEOUT_S: Final = 5.0
+"""Timeout for each check. It matches the time that the log allows for a write (``WRITE_S``)."""
 _NO_SPACE, _CORRUPT = 1, 2
 
 
 async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> list[str]:
-    """Try what the registry will do, on scratch keys below ``root``; return why it cannot.
+    """Try each operation that the registry needs on temporary keys, and return the problems found.
 
-    ``state_bytes`` is the size of a snapshot.
+    The keys are created under ``root``. ``state_bytes`` is the size of a snapshot of the registry.
     """
     scratch = f"{root.rstrip('/')}/preflight/{new_ulid().decode()}/".encode()
     findings: list[str] = []
@@ -33,12 +36,12 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
         findings += [_ALARMS[alarm] for alarm in alarms if alarm in _ALARMS]
         if size + 3 * state_bytes > QUOTA_DEFAULT:
             findings.append(
-                f"quota: etcd holds {size >> 20} MiB, three snapshots take "
-                f"{3 * state_bytes >> 20} MiB, and its quota is {QUOTA_DEFAULT >> 20} MiB unless "
-                "it was raised: defragment it, or raise --quota-backend-bytes"
+                f"The etcd database uses {size >> 20} MiB and three snapshots need "
+                f"{3 * state_bytes >> 20} MiB, which exceeds the default quota of "
+                f"{QUOTA_DEFAULT >> 20} MiB. Defragment etcd, or raise --quota-backend-bytes."
             )
     except WaypostError as error:
-        return [f"status: {error.message}"]
+        return [f"The status check failed: {error.message.rstrip('.')}."]
     for name, trial in (
         ("transaction", _check_txn(client, scratch)),
         ("watch", _check_watch(client, scratch)),
@@ -48,39 +51,46 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
         ("delete", client.delete(scratch, scratch[:-1] + b"0")),
     ):
         try:
-            async with asyncio.timeout(_WATCH_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 await trial
         except TimeoutError:
-            findings.append(f"{name}: nothing came within {_WATCH_S:g} s: is etcd overloaded?")
+            findings.append(
+                f"The {name} check timed out after {_TIMEOUT_S:g} s. Check whether etcd is "
+                "overloaded."
+            )
         except WaypostError as error:
-            findings.append(f"{name}: {error.message}")
+            findings.append(f"The {name} check failed: {error.message.rstrip('.')}.")
     return findings
 
 
 async def check(client: EtcdClient, root: str) -> None:
-    """Raise ``Invalid`` with all findings, if there are any."""
+    """Run the preflight checks, and raise ``Invalid`` with all findings if any check fails."""
     findings = await preflight(client, root)
     if findings:
         raise Invalid(
-            f"etcd at {client.endpoint} cannot carry a registry: " + "; ".join(findings),
+            f"The etcd at {client.endpoint} cannot store a registry. " + " ".join(findings),
             field="etcd",
         )
 
 
 async def require_private(settings: EtcdSettings, otherwise: str) -> None:
-    """Raise ``Invalid`` if a stranger could write to an etcd, and so become an admin."""
+    """Raise ``Invalid`` if an etcd endpoint lacks TLS or accepts unauthenticated writes.
+
+    Write access to etcd is equivalent to admin access to the registry. ``otherwise`` is the
+    alternative fix that the error message suggests.
+    """
     for endpoint in settings.endpoints:
         if not endpoint.startswith("https://"):
-            insecure_reason = "speaks no TLS"
+            insecure_reason = "does not use TLS"
         elif await _allows_anonymous_access(
             EtcdSettings(endpoints=(endpoint,), prefix=settings.prefix, ca=settings.ca)
         ):
-            insecure_reason = "takes a write without credentials"
+            insecure_reason = "accepts writes without credentials"
         else:
             continue
         raise Invalid(
-            f"etcd: {endpoint} {insecure_reason}, and whoever writes there is an admin of this registry: "
-            f"secure that etcd, or {otherwise}",
+            f"The etcd endpoint {endpoint} {insecure_reason}, and write access to etcd grants "
+            f"admin access to this registry. Secure etcd, or {otherwise}.",
             field="etcd",
         )
 
@@ -97,8 +107,8 @@ async def _allows_anonymous_access(settings: EtcdSettings) -> bool:
 
 
 _ALARMS: Final = {
-    _NO_SPACE: "space: etcd is full: compact and defragment it, then disarm its alarm",
-    _CORRUPT: "corrupt: etcd has found that its members differ: repair it first",
+    _NO_SPACE: "The etcd database is full. Compact and defragment it, then disarm the alarm.",
+    _CORRUPT: "The etcd members have inconsistent data (CORRUPT alarm). Repair etcd first.",
 }
 
 

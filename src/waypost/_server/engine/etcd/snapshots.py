@@ -1,11 +1,14 @@
-"""Snapshots of the state in etcd, and the entries that they make superfluous.
+"""Writing state snapshots to etcd and deleting the log entries that they cover.
 
-Always true: the snapshot that ``P/snaphead`` names is whole and was read back; entries are deleted
-only when a snapshot holds them; of two nodes that write one at a time, one wins.
+Invariants:
 
-etcd's own history is not compacted by this: it belongs to all who use that etcd, so its operator
-decides (``--auto-compaction-retention``).  A reader of an older revision is not disturbed, since
-deleted keys stay readable there until then.
+- The snapshot that ``P/snaphead`` refers to is complete and was verified by reading it back.
+- An entry is only deleted once a snapshot covers it.
+- If two nodes write a snapshot concurrently, only one of them succeeds.
+
+This module never compacts etcd's own history. That history is shared with other users of etcd, so
+compaction is left to the operator (``--auto-compaction-retention``). Until then, deleted keys
+remain visible to readers of an older revision.
 """
 
 import logging
@@ -24,15 +27,20 @@ from waypost.errors import TimedOut
 log = logging.getLogger("waypost.consensus.etcd")
 
 LOG_BYTES_MIN: Final = 16 << 20
+"""Minimum log growth that triggers a snapshot by size. A smaller log is quick to replay."""
 LOG_ENTRIES_MIN: Final = 20_000
-"""A snapshot is due when the log since the last one has so much, or as much as that one."""
+"""Minimum number of new entries that triggers a snapshot by count.
+
+This limits the number of keys when entries are small.
+"""
 _BYTES_PER_ENTRY: Final = 1024
+"""The assumed cost of replaying one entry, in snapshot bytes. It makes large snapshots rarer."""
 _DELETES: Final = 100
-"""Operations of a transaction; etcd takes 128 unless it is told otherwise."""
+"""Deletions per transaction. By default, etcd allows 128 operations in a transaction."""
 
 
 def is_due(snapshot: SnapshotHead | None, entries: int, size: int) -> bool:
-    """Whether reading the log takes a new node longer than reading a snapshot."""
+    """Return True if replaying the new log entries would take longer than loading a snapshot."""
     last = 0 if snapshot is None else snapshot.bytes
     return size >= max(LOG_BYTES_MIN, last) or entries >= max(
         LOG_ENTRIES_MIN, last // _BYTES_PER_ENTRY
@@ -48,11 +56,13 @@ async def write_snapshot(
     *,
     chain: int = 0,
 ) -> SnapshotHead | None:
-    """Write the state after the entry ``index``, which lies ``at``; None if another one is newer.
+    """Write a snapshot, then delete the previous snapshot and the entries that the new one covers.
 
-    ``chain`` is that entry's, 0 if it is not known.
+    ``index``, ``at`` and ``chain`` are the index, position and chain hash (0 if unknown) of the
+    last entry in the snapshot.
 
-    Deletes the entries that it holds, and the snapshot before.
+    Returns:
+        The new snapshot head, or None if the snapshot is outdated or could not be published.
     """
     before = (await client.range(rpc.range_request(keys.snaphead))).one
     if before.create_revision and decoded(before.value, SnapshotHead, keys.snaphead).index >= index:
@@ -68,7 +78,7 @@ async def write_snapshot(
             [rpc.put(keys.snaphead, value)],
         )
     except TimedOut as error:
-        log.info("%s", error)  # whether it got in, the next line tells
+        log.info("%s", error)  # The next read shows whether the write succeeded.
     now = (await client.range(rpc.range_request(keys.snaphead))).one
     if now.value != value:
         prefix = keys.snap + state.ulid.encode()

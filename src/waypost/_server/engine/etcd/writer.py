@@ -1,13 +1,12 @@
-"""Puts entries into the log: one transaction each, one at a time, each at most once.
+"""Appends entries to the etcd log, with one transaction per entry and at most once each.
 
-``P/owner/<node>`` makes it exact.  Every transaction of a node puts it (value: the entry's ulid)
-under the condition that it was put so many times before, in this run.  So an answer that was lost
-costs nothing: the same transaction is sent again, and if the first one got in, or gets in later,
-the second does not; which of them did, the key tells.  And a process that was replaced by another
-one of the same name writes no more.
+Each transaction writes the entry's ULID to ``P/owner/<node>``, on the condition that this key still
+has the expected creation revision and version. If a response is lost, the transaction can safely be
+resent, because at most one of the attempts can succeed and the key shows whether one did. The same
+condition blocks a process that was replaced by another one with the same node name.
 
-What arrives while a transaction is on its way waits for it, and goes as the next entry: group
-commit by itself.  One at a time, since a node's entries must keep their order.
+Only one transaction is in flight at a time, which preserves the order of a node's entries. Commands
+that arrive in the meantime are batched into the next entry, which provides group commit.
 """
 
 import asyncio
@@ -29,24 +28,29 @@ if TYPE_CHECKING:
 log = logging.getLogger("waypost.consensus.etcd")
 
 WRITE_S: Final = 5.0
-"""After so long without an answer the outcome is called unknown."""
+"""How long a write is retried before its outcome is reported as unknown.
+
+This outlasts a typical etcd election.
+"""
 _RETRY_S: Final = 0.05
-_TAKE_OVERS: Final = 4
+"""Delay before resending a write. It is short because all later writes are waiting."""
+_TAKE_OVER_ATTEMPTS: Final = 4
+"""Maximum attempts to claim the node name. Repeated conflicts mean that another process uses it."""
 
 
 class Item(msgspec.Struct, frozen=True):
-    """One entry to be put."""
+    """An entry that is waiting to be written."""
 
     request_id: int
     ulid: bytes
     kind: int
     payload: bytes
     guard: tuple[bytes, int] | None
-    """A key that must still be the one created at that revision."""
+    """An optional key and the creation revision that it must have for the write to succeed."""
 
 
 class Writer:
-    """The entries of one node, in order."""
+    """Writes one node's entries to etcd in order."""
 
     def __init__(self, client: EtcdClient, keys: Keys, node: str, ordered: "EtcdLog") -> None:
         self._client = client
@@ -61,7 +65,7 @@ class Writer:
         self._created = 0
         self._version = 0
         self.is_reachable = True
-        """Whether the last attempt was answered, be it to write or to confirm a read."""
+        """Whether etcd responded to the most recent write or read."""
         self._last_response = 0.0
         self.write_s = WRITE_S
         self.transactions = 0
@@ -69,14 +73,14 @@ class Writer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether an entry is on its way."""
+        """Whether an entry is queued or in flight."""
         return not self._idle.is_set()
 
     def put(self, item: Item) -> None:
         if len(item.payload) > BATCH_BYTES_MAX:
             error = Invalid(
-                f"batch: {len(item.payload)} bytes, and etcd takes {BATCH_BYTES_MAX}: send less at "
-                "once",
+                f"The batch has {len(item.payload)} bytes, but the limit for etcd is "
+                f"{BATCH_BYTES_MAX}. Send a smaller batch.",
                 field="batch",
             )
             self._log.not_put(item, error)
@@ -86,54 +90,54 @@ class Writer:
         self._wake.set()
 
     async def drained(self) -> None:
-        """Wait until nothing is on its way."""
+        """Wait until no entry is queued or in flight."""
         await self._idle.wait()
 
     def on_response(self) -> None:
-        """Take note that etcd, a majority of it, answers."""
+        """Record that an etcd quorum responded to a request."""
         self._last_response = asyncio.get_running_loop().time()
         self.is_reachable = True
 
     def on_no_response(self, requested_at: float) -> None:
-        """Take note that what was asked then was not answered; if nothing was since, that tells."""
+        """Mark etcd as unreachable, unless another response has arrived since ``requested_at``."""
         if requested_at >= self._last_response:
             self.is_reachable = False
 
     async def take_over(self) -> None:
-        """Become the one that writes under this node's name; who did before can no more."""
+        """Claim this node's name in etcd, which blocks writes from its previous owner."""
         key = self.owner_key
-        for attempt in range(_TAKE_OVERS):
-            # An attempt whose answer was lost is deleted by the next one.
+        for attempt in range(_TAKE_OVER_ATTEMPTS):
+            # This also deletes the key from an earlier attempt whose response was lost.
             await self._client.delete(key)
             try:
                 response = await self._client.txn([rpc.created_at(key, 0)], [rpc.put(key, b"-")])
             except TimedOut:
-                if attempt == _TAKE_OVERS - 1:
+                if attempt == _TAKE_OVER_ATTEMPTS - 1:
                     raise
                 continue
             if response.succeeded:
                 self._created, self._version = response.header.revision, 1
                 return
         raise Superseded(
-            f"somebody else takes the name {self._node!r} at etcd again and again: give each node "
-            "a name of its own"
+            f"Another process keeps claiming the node name {self._node!r} in etcd. Give each node "
+            "a unique name."
         )
 
     def check_owner(self, owner: rpc.KeyValue) -> None:
-        """Raise ``Superseded`` unless this is the process that writes under the node's name."""
+        """Raise ``Superseded`` if this process no longer owns the node's name."""
         if owner.create_revision != self._created:
             raise Superseded(
-                f"another process took over the name {self._node!r} at etcd: give each node a name "
-                "of its own"
+                f"Another process took over the node name {self._node!r} in etcd. Give each node "
+                "a unique name."
             )
 
     async def give_back(self) -> None:
-        """Forget the name: this node writes no more."""
+        """Release the node's name. This writer cannot write afterward."""
         key = self.owner_key
         await self._client.txn([rpc.created_at(key, self._created)], [rpc.delete(key)])
 
     async def run(self) -> None:
-        """Put what is taken on, for ever; raises what ends this node's writing for good."""
+        """Write queued entries until the task is canceled or a fatal error is raised."""
         while True:
             while not self._queue:
                 self._idle.set()
@@ -166,7 +170,7 @@ class Writer:
                 await asyncio.sleep(_RETRY_S)
                 continue
             except WaypostError as error:
-                # This attempt was refused; of an earlier one that is not known.
+                # This attempt was rejected, but an earlier attempt may have succeeded.
                 self._log.not_put(item, error if is_first else _unknown(error.message))
                 return
             self.on_response()
@@ -201,39 +205,48 @@ class Writer:
         return await self._client.txn(compares, puts, gets)
 
     def _is_settled_by(self, response: rpc.TxnResponse, item: Item) -> bool:
-        """Say why the compares did not hold; False: send it again."""
+        """Handle a transaction whose conditions failed. Return False if it should be resent."""
         owner, seal, init = (each.one for each in response.ranges)
         if seal.create_revision and not owner.create_revision:
-            self._log.not_put(item, _unknown("the log has ended, and was cleared away"))
+            self._log.not_put(item, _unknown("The log has ended and was deleted."))
             return True
         self.check_owner(owner)
         if owner.version != self._version:
             assert owner.version > self._version
             log.info(
-                "an answer of etcd was lost: %d entries, and not %d", owner.version, self._version
+                "A response from etcd was lost. The owner key is at version %d instead of %d.",
+                owner.version,
+                self._version,
             )
             self._version = owner.version
-            return owner.value == item.ulid  # an earlier attempt of this one: the watch tells it
-        # From here on: no attempt has got in, and none can but one still under way.
+            # If an earlier attempt succeeded, the watch delivers it.
+            return owner.value == item.ulid
+        # No attempt has succeeded so far. Only an attempt that is still in flight could.
         if not init.create_revision:
             raise CorruptData(
-                f"etcd: {self._keys.prefix} is gone: somebody deleted the registry's log"
+                f"The registry's log under {self._keys.prefix} was deleted from etcd."
             )
         if seal.create_revision:
-            error = Unavailable("the log is sealed, and goes on elsewhere: retry in a moment")
+            error = Unavailable(
+                "The log is sealed and continues in a new epoch. Retry in a moment."
+            )
             self._log.not_put(item, error)
             return True
-        assert item.guard is not None, "a compare failed, and none of its keys tells why"
-        self._log.not_put(item, Unavailable("this node may not write that any more"))
+        assert item.guard is not None, "The guard is the only remaining condition that can fail."
+        self._log.not_put(
+            item, Unavailable("This node no longer holds the etcd key that guards the write.")
+        )
         return True
 
 
 def new_item(
     request_id: int, kind: int, payload: bytes, guard: tuple[bytes, int] | None = None
 ) -> Item:
-    """Make an item, with a ulid of its own."""
+    """Create an item with a new ULID."""
     return Item(request_id, new_ulid(), kind, payload, guard)
 
 
 def _unknown(why: str) -> TimedOut:
-    return TimedOut(f"the change may still be applied, ask for the state before retrying: {why}")
+    return TimedOut(
+        f"The change may still be applied. Check the current state before retrying. Cause: {why}"
+    )
