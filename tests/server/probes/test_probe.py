@@ -187,7 +187,7 @@ async def test_informational_answers_are_not_the_answer() -> None:
             responds_with(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", then_waits=True),
             "timed out",
         ),
-        (responds_with(b""), "without an answer"),
+        (responds_with(b""), "without a response"),
         (responds_with(b"SSH-2.0-OpenSSH_9.2\r\n"), "not HTTP/1"),
         (responds_with(b"HTTP/2 200\r\n\r\n"), "not HTTP/1"),
         (floods(b"HTTP/1.1 200 OK\r\n", b"X-Flood: yes\r\n" * 100), "longer than 16 KiB"),
@@ -346,11 +346,11 @@ GRPC = Check("c", kind="grpc", target="10.0.0.1:50051/shop")
         ((SETTINGS, (0, 0, 1, b"\0\0\0\0\2\x08\3")), "critical", "SERVICE_UNKNOWN"),
         ((SETTINGS, (0, 0, 1, b"\0\0\0\0\0")), "critical", "UNKNOWN"),
         ((SETTINGS, (1, 5, 1, b"\x88")), "critical", "has no health service"),
-        ((SETTINGS, (3, 0, 1, b"\0\0\0\7")), "critical", "RST_STREAM, error 7"),
-        ((SETTINGS, (7, 0, 0, b"\0\0\0\0\0\0\0\1")), "critical", "GOAWAY, error 1"),
+        ((SETTINGS, (3, 0, 1, b"\0\0\0\7")), "critical", "RST_STREAM with error 7"),
+        ((SETTINGS, (7, 0, 0, b"\0\0\0\0\0\0\0\1")), "critical", "GOAWAY with error 1"),
         ((SETTINGS, (0, 0, 1, b"\1\0\0\0\1x")), "critical", "compressed"),
         (((0, 0, 0, b"HTTP"),), "critical", "not HTTP/2"),
-        ((SETTINGS,) * 100, "critical", "more than an answer may have"),
+        ((SETTINGS,) * 100, "critical", "too many frames"),
     ],
 )
 def test_the_message_of_the_health_service_decides(
@@ -411,4 +411,4 @@ async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
         server.stop(None).wait()
     assert output[""].status == output["/" + "x" * 129].status == "passing"
     assert "NOT_SERVING" in output["/shop"].output
-    assert "does not know that name" in output["/other"].output
+    assert "does not recognize the service name" in output["/other"].output

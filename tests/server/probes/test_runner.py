@@ -230,17 +230,17 @@ async def test_an_alias_is_as_its_target_is(world: World) -> None:
 
     await world.registry.set_health("orders", "o-2", "critical", "said so")
     await world.until(lambda: world.record().health == "critical")
-    assert world.state().output == "orders/o-2 is critical"
+    assert world.state().output == "Instance orders/o-2 is critical."
     await world.registry.deregister("orders", "o-2")
     await world.registry.report_check("orders", "o-1", "a", "passing", "")
-    await world.until(lambda: world.state().output == "orders/o-2 is not registered")
+    await world.until(lambda: world.state().output == "Instance orders/o-2 is not registered.")
 
 
 async def test_an_alias_waits_for_no_interval(world: World) -> None:
     await world.register("o-1")
     await world.put(Check("a", kind="alias", target="orders/o-2", interval_ms=86_400_000))
     for _ in range(2):
-        await world.until(lambda: world.state().output == "orders/o-2 is not registered")
+        await world.until(lambda: world.state().output == "Instance orders/o-2 is not registered.")
         await world.register("o-2")
         await world.until(lambda: world.record().health == "passing")
         for health in ("warning", "passing", "critical", "warning"):  # while it is being written

@@ -42,14 +42,14 @@ async def test_the_exit_code_decides_and_what_was_printed_is_the_output(
 
 
 async def test_a_script_that_prints_nothing_is_told_by_its_exit_code() -> None:
-    assert await found("false") == ProbeResult("warning", "false: exit code 1")
+    assert await found("false") == ProbeResult("warning", "false exited with code 1.")
 
 
 async def test_a_program_that_is_not_there_is_critical_and_named() -> None:
     output = await found("/no/such/program")
 
     assert output.status == "critical"
-    assert "/no/such/program could not be started" in output.output
+    assert "Could not start /no/such/program" in output.output
 
 
 async def test_no_shell_reads_the_arguments() -> None:
@@ -74,7 +74,7 @@ async def test_a_script_whose_time_is_up_is_killed_with_all_that_it_started(tmp_
     output = await found("sh", "-c", code, timeout_ms=500)
 
     assert (output.status, output.is_slow) == ("critical", True)
-    assert output.output == "sh: timed out after 0.5 s\nbegun\n"
+    assert output.output == "sh timed out after 0.5 s.\nbegun\n"
     assert time.monotonic() - began < 50
     deadline = time.monotonic() + 5
     while any(map(is_there, map(int, pids.read_text().split()))):

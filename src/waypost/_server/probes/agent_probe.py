@@ -1,8 +1,8 @@
-"""Judges the answer to an HTTP check that is a call of MCP or A2A, which its headers show.
+"""Evaluation of HTTP checks whose headers mark them as MCP or A2A calls.
 
-Any web server may answer 200, so the body must be JSON-RPC.  An MCP server from before 2026-07-28
-does not know ``server/discover``.  It is asked to ``initialize``, and then to delete the session,
-or each check would leave one behind.
+Any web server can return 200, so the body must also be a JSON-RPC response. MCP servers older than
+version 2026-07-28 do not support ``server/discover``. For those, the probe calls ``initialize`` and
+then deletes the session, which would otherwise leak on every check.
 """
 
 import re
@@ -18,29 +18,35 @@ _INITIALIZE: Final = (
     '{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",'
     '"capabilities":{},"clientInfo":{"name":"waypost","version":"1"}}}'
 )
-# Only the beginning of a body is read, so it cannot be parsed.
+# These patterns replace JSON parsing, because the probe reads only the start of the body.
 _RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities|_meta)"\s*:')
 _MCP_ERROR: Final = re.compile(r'"code"\s*:\s*-3202[02]')
-"""It wants other headers, or another version of the protocol."""
+"""Errors from an MCP server that requires different headers or another protocol version."""
 _NO_SUCH_METHOD: Final = re.compile(r'"code"\s*:\s*-32601')
 _A2A_ERROR: Final = re.compile(
     r'"code"\s*:\s*-32(001|004|602)|TASK_NOT_FOUND|UNSUPPORTED_OPERATION|INVALID_PARAMS'
     r'|"Task not found'
 )
-"""It has no such task, keeps no tasks, or gives them ids of another form."""
+"""Errors from an A2A agent that lacks the task, stores no tasks or uses another id format."""
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")
 
 
 def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeResult:
-    """``said`` describes the request and its status."""
+    """Return the result for an MCP or A2A response. ``text`` summarizes the request and status."""
     method = check.headers.get("mcp-method")
     if check.method == "DELETE":
-        return ProbeResult("passing", f"{text}, after an older MCP server answered 'initialize'")
+        return ProbeResult(
+            "passing",
+            f"{text}. The server uses an older MCP version and responded to 'initialize'.",
+        )
+    # Keep the wording after each colon. ``_FINDINGS`` in ``_protocol.health_checks`` matches it.
     if code in (401, 403):
-        return ProbeResult("warning", f"{text}: it needs a token: give the check its header")
+        return ProbeResult(
+            "warning", f"{text}: it needs a token. Add an authorization header to the check."
+        )
     if code == 421:
         return ProbeResult(
-            "warning", f"{text}: it refuses its address as Host: add that to allowed_hosts"
+            "warning", f"{text}: it refuses its address as Host. Add the address to allowed_hosts."
         )
     has_result = code == 200 and '"result"' in body and _RESULT.search(body)
     if has_result and _SESSION.fullmatch(session):
@@ -48,7 +54,7 @@ def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeR
         return ProbeResult(
             "passing", text, elsewhere=replace(check, method="DELETE", headers=headers, body="")
         )
-    # Only the present version of MCP answers an unknown method with 404.
+    # Only the current MCP version returns 404 for an unknown method.
     lacks_discover = method == "server/discover" and code == 404 and _NO_SUCH_METHOD.search(body)
     if has_result or lacks_discover or (_MCP_ERROR if method else _A2A_ERROR).search(body):
         return ProbeResult("passing", text)
@@ -57,5 +63,5 @@ def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeR
         headers = check.headers | {"mcp-method": "initialize"}
         headers.pop("mcp-protocol-version", None)
         older = replace(check, headers=headers, body=_INITIALIZE)
-    output = f"{text}: that is no answer of {'MCP' if method else 'A2A'}. Output: {body}"
+    output = f"{text}. The response is not valid {'MCP' if method else 'A2A'}. Output: {body}"
     return ProbeResult("critical", output, elsewhere=older)

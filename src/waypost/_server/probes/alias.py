@@ -1,7 +1,7 @@
-"""Alias checks: an instance is as healthy as the instance that its check names.
+"""Alias checks, which mirror the health of another instance.
 
-The checks of a node count for every instance on it.  If both instances are on the same node, these
-checks are therefore left out here.
+Node checks already apply to every instance on the node. An alias therefore ignores them if both
+instances are on the same node.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from waypost.model import InstanceKey, validate_service
 
 
 def target_of(check: Check) -> InstanceKey:
-    """The service and the id of the instance that an alias check names; it need not exist."""
+    """Return the service and id of an alias check's target, which may not exist."""
     service, _, instance_id = check.target.rpartition("/")
     with contextlib.suppress(Invalid):
         service = validate_service(service)
@@ -22,11 +22,11 @@ def target_of(check: Check) -> InstanceKey:
 
 
 def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
-    """The result of an alias check: the health of the instance that it names."""
+    """Return the result of an alias check, based on the health of its target instance."""
     target, (service, instance_id) = state.check.target, target_of(state.check)
     record = (catalog.service(service) or {}).get(instance_id)
     if record is None:
-        return ProbeResult("critical", f"{target} is not registered")
+        return ProbeResult("critical", f"Instance {target} is not registered.")
     health, held = record.health, catalog.checks.instances.get((service, instance_id))
     owner = (catalog.service(state.service) or {}).get(state.id)
     if held is not None and owner is not None and owner.instance.node == record.instance.node:
@@ -34,4 +34,4 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     status: CheckStatus = "critical"
     if health in ("passing", "warning") and not record.suspect:
         status = "passing" if health == "passing" else "warning"
-    return ProbeResult(status, f"{target} is {'suspect' if record.suspect else health}")
+    return ProbeResult(status, f"Instance {target} is {'suspect' if record.suspect else health}.")

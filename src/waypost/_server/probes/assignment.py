@@ -1,18 +1,18 @@
-"""Decides which node runs a health check: all live members share the checks evenly.
+"""Even distribution of health checks across the live cluster members.
 
-The members do not talk to each other about it.  Each of them computes the same assignment by
-rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to increase hit rates",
-1998): every member gets a score for each check, and the highest score wins.  If a member fails,
-only its checks move, evenly to the others.  When it returns, only those checks come back.
+The members do not coordinate. Each computes the same assignment by rendezvous hashing (Thaler and
+Ravishankar, "Using name-based mappings to increase hit rates", 1998), in which every member gets a
+score for each check and the highest score wins. If a member fails, only its checks move, and they
+spread evenly over the others. They move back when the member returns.
 
-For a moment, nodes may disagree about which members are alive.  Then a check is probed twice or not
-at all.  That does no harm, because a result that is proposed twice changes nothing the second time.
+Nodes may briefly disagree about which members are alive, so a check may be probed twice or skipped.
+This is harmless, because proposing the same result twice has no further effect.
 
-Some targets can only be reached from one machine.  Most definitions of checks say ``localhost``,
-because Consul's agents probe what runs on their own machine.  The registry's node on that machine
-therefore runs such a check.  While that node is down, another node runs it at the address of the
-instance.  This detects the loss of the whole machine.  If the machine only refuses the connection,
-it is alive, and its node will return.
+Some targets are only reachable from one machine. Most check definitions use ``localhost``, because
+a Consul agent probes the services on its own machine. Such a check runs on the registry node on
+that machine. While that node is down, another node probes the instance's address instead, which
+detects the loss of the whole machine. A refused connection is ignored in that case, because it
+shows that the machine is still up.
 """
 
 from collections.abc import Sequence
@@ -33,7 +33,7 @@ _MASK: Final = 2**64 - 1
 
 
 def seed_of(*names: str) -> int:
-    """A number that is derived from a check's key, the same at every node."""
+    """Hash the names to a 64-bit number that is the same on every node."""
     text = "\0".join(names).encode()
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
 
@@ -44,13 +44,13 @@ def _factor(member: str) -> int:
 
 
 def owner_of(seed: int, members: Sequence[str]) -> str:
-    """The member that runs a check; empty if there are no members."""
+    """Return the member that runs the check with this seed, or "" if there are no members."""
     # The high bits of the product depend on all bits of the seed (Dietzfelbinger et al., 1997).
     return max(members, key=lambda member: (seed * _factor(member) & _MASK, member), default="")
 
 
 def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
-    """The node that must run a check because only it reaches the target; empty if any node can."""
+    """Return the only node that can reach the check's target, or "" if any node can."""
     if check.runs_on or not _is_on_loopback(check):
         return check.runs_on
     service, instance_id, node, _ = key
@@ -59,7 +59,7 @@ def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
 
 
 def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
-    """The same check at the address of the instance, for another machine."""
+    """Return a copy of a loopback check that targets the instance's registered host instead."""
     service, instance_id, _, _ = key
     record = (catalog.service(service) or {}).get(instance_id)
     if record is None:

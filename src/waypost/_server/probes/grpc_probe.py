@@ -1,11 +1,12 @@
-"""The gRPC health check: encodes one call of ``grpc.health.v1.Health/Check`` and reads its answer.
+"""The gRPC health check, which makes one call to ``grpc.health.v1.Health/Check``.
 
-One unary call needs only a small part of HTTP/2 (RFC 9113), so this module does without a gRPC
-library.  Checks of gRPC services therefore need no extra package, and 10,000 checks need no 10,000
-channels.  The request always has the same shape, and of the answer only the message is read.  HPACK
-is not decoded: an answer without a message counts as a failure, whatever its trailers say.
+A single unary call needs only a small part of HTTP/2 (RFC 9113), so this module does not use a gRPC
+library. This avoids an extra dependency and a channel per check. The request always has the same
+structure, and only the message is read from the response. HPACK is not decoded, so a response
+without a message is a failure regardless of its trailers.
 
-Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md, PROTOCOL-HTTP2.md there.
+Sources: https://github.com/grpc/grpc/blob/master/doc/health-checking.md and PROTOCOL-HTTP2.md in
+the same directory.
 """
 
 from typing import Final
@@ -16,7 +17,10 @@ from waypost._server.probes.probe_result import ProbeResult
 
 ALPN: Final = "h2"
 FRAME_BYTES_MAX: Final = 64 * 1024
+"""Maximum size of a frame or message. It limits memory use and exceeds HTTP/2's default of 16 KiB.
+"""
 FRAMES_MAX: Final = 64
+"""Maximum frames read per probe, to stop a flood. A normal response has only a few."""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
@@ -27,7 +31,7 @@ _STATUS_NAMES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVIC
 
 
 def request_of(check: Check) -> bytes:
-    """The HTTP/2 preface, the settings and the call, encoded."""
+    """Encode the HTTP/2 preface, the settings and the health check call."""
     authority, _, service = check.target.partition("/")
     headers = b"".join(
         (
@@ -63,14 +67,14 @@ class GrpcResponseReader:
         self._message = b""
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Read the next bytes; returns the result once it is known."""
+        """Parse the next bytes, and return the result if it is known."""
         self._buffer += data
         if not self._frames and len(self._buffer) >= 9 and self._buffer[3] != _SETTINGS:
-            return self._wrong("the answer is not HTTP/2")
+            return self._failure("The response is not HTTP/2.")
         while len(self._buffer) >= 9:
             size = int.from_bytes(self._buffer[:3], "big")
             if size > FRAME_BYTES_MAX or self._frames >= FRAMES_MAX:
-                return self._wrong("it sends more than an answer may have")
+                return self._failure("The response has too many frames or an oversized frame.")
             if len(self._buffer) < 9 + size:
                 return None
             kind, flags = self._buffer[3], self._buffer[4]
@@ -84,15 +88,19 @@ class GrpcResponseReader:
         return None
 
     def end(self) -> ProbeResult:
-        return self._wrong("the connection was closed without an answer")
+        return self._failure("The connection was closed without a response.")
 
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> ProbeResult | None:
         if kind == _GOAWAY:
-            return self._wrong(f"refused: GOAWAY, error {int.from_bytes(payload[4:8], 'big')}")
+            return self._failure(
+                f"The server sent GOAWAY with error {int.from_bytes(payload[4:8], 'big')}."
+            )
         if stream != _STREAM:
             return None
         if kind == _RST_STREAM:
-            return self._wrong(f"refused: RST_STREAM, error {int.from_bytes(payload[:4], 'big')}")
+            return self._failure(
+                f"The server sent RST_STREAM with error {int.from_bytes(payload[:4], 'big')}."
+            )
         if kind == _DATA:
             if flags & _PADDED and payload:
                 payload = payload[1 : len(payload) - payload[0]]
@@ -100,12 +108,12 @@ class GrpcResponseReader:
             if len(self._message) >= 5:
                 size = int.from_bytes(self._message[1:5], "big")
                 if self._message[0] or size > FRAME_BYTES_MAX:
-                    return self._wrong("its message is compressed, or too long")
+                    return self._failure("The response message is compressed or too long.")
                 if len(self._message) >= 5 + size:
                     return self._read(self._message[5 : 5 + size])
         if kind in (_DATA, _HEADERS) and flags & _END_STREAM:
-            return self._wrong(
-                "refused: the server has no health service, or does not know that name"
+            return self._failure(
+                "The server has no health service or does not recognize the service name."
             )
         return None
 
@@ -115,7 +123,7 @@ class GrpcResponseReader:
         status: CheckStatus = "passing" if number == _SERVING else "critical"
         return ProbeResult(status, f"gRPC check {self._check.target}: {status_name}")
 
-    def _wrong(self, why: str) -> ProbeResult:
+    def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"gRPC check {self._check.target}: {why}")
 
 
@@ -125,7 +133,7 @@ def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def _text(text: str) -> bytes:
-    """A string literal without Huffman coding (RFC 7541, 5.2)."""
+    """Encode an HPACK string literal without Huffman coding (RFC 7541, section 5.2)."""
     raw = text.encode()
     if len(raw) < 127:
         return bytes((len(raw),)) + raw

@@ -1,11 +1,11 @@
-"""The HTTP health check: encodes the request, and parses the response with httptools.
+"""The HTTP health check, which encodes the request and parses the response with httptools.
 
-A client library would keep connections and cookies, decompress bodies of any size, and take a
-millisecond.  A probe needs only the status and, for people to read, the first 4 KiB of the body.
-It ignores everything after that.  A redirect is returned as the check to make next, so that
-``probe`` tests the new address, too.
+A client library would retain connections and cookies, decompress bodies of any size, and add about
+a millisecond per request. A probe only needs the status code and the first 4 KiB of the body, which
+become the check's output. A redirect is returned as a follow-up check, so that ``probe`` also
+validates the new address.
 
-Invariant: an answer takes no more memory than ``HEAD_BYTES_MAX`` and the limited body.
+A response never uses more memory than ``HEAD_BYTES_MAX`` plus the truncated body.
 """
 
 import re
@@ -29,9 +29,11 @@ from waypost._server.probes.probe_result import ProbeResult
 from waypost.errors import Invalid
 
 HEAD_BYTES_MAX: Final = 16 * 1024
+"""Maximum size of the status line and headers. Common HTTP servers have similar limits."""
 PRELUDES_MAX: Final = 8
+"""Maximum number of 1xx responses, to stop an endless stream. Servers normally send one or two."""
 _RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
-"""Leaves room for chunk framing, and stops a flood of chunk extensions or trailers."""
+"""Maximum bytes read. This allows for chunk framing but stops a flood of extensions or trailers."""
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
 _CREDENTIALS: Final = frozenset(("authorization", "cookie", "proxy-authorization"))
@@ -41,7 +43,7 @@ _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
 
 
 def request_of(check: Check) -> bytes:
-    """The request that a check sends, encoded."""
+    """Encode the HTTP request for a check."""
     url = urlsplit(check.target)
     path = quote(url.path or "/", _IN_URLS)
     if url.query:
@@ -53,7 +55,7 @@ def request_of(check: Check) -> bytes:
         "user-agent": "Waypost health check",
         "accept": "*/*",
     }
-    if at:  # basic authentication (RFC 7617)
+    if at:  # Basic authentication (RFC 7617).
         name, _, password = user.partition(":")
         pair = unquote_to_bytes(name) + b":" + unquote_to_bytes(password)
         headers["authorization"] = f"Basic {b64encode(pair).decode()}"
@@ -67,7 +69,7 @@ def request_of(check: Check) -> bytes:
 
 
 def shown(check: Check) -> str:
-    """What is probed, for people; it leaves out a password, because everybody may read it."""
+    """Return the check's method and URL for its output, with any password masked."""
     return f"HTTP {check.method} {_without_password(check.target)}"
 
 
@@ -76,20 +78,20 @@ def _without_password(url: str) -> str:
 
 
 def status_of(code: int) -> CheckStatus:
-    """The status that a response code stands for: 429 (too many requests) is only a warning."""
+    """Map an HTTP status code to a check status. 429 (Too Many Requests) is only a warning."""
     if 200 <= code < 300:
         return "passing"
     return "warning" if code == 429 else "critical"
 
 
 class HttpResponseReader:
-    """Turns the bytes of a response into a result. httptools calls the ``on_*`` methods."""
+    """Parses an HTTP response into a probe result. httptools calls the ``on_*`` methods."""
 
     def __init__(self, check: Check) -> None:
         self._check = check
         self._parser = httptools.HttpResponseParser(self)
-        # These guard proxies against request smuggling. A probe forwards nothing, and health
-        # endpoints are often written by hand.
+        # Strict parsing protects proxies against request smuggling. A probe forwards nothing, and
+        # health endpoints are often handwritten, so it can be lenient.
         self._parser.set_dangerous_leniencies(
             lenient_headers=True, lenient_chunked_length=True, lenient_optional_cr_before_lf=True
         )
@@ -110,20 +112,24 @@ class HttpResponseReader:
             try:
                 self._parser.feed_data(part)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-                # The status code decides, even if a header or the body is malformed.
-                return self._found() if self._code else self._wrong("the response is not HTTP/1")
+                # The status code determines the result, even if a header or the body is malformed.
+                return self._found() if self._code else self._failure("The response is not HTTP/1.")
             if self._preludes > PRELUDES_MAX:
-                return self._wrong(f"more than {PRELUDES_MAX} informational responses")
+                return self._failure(
+                    f"The server sent more than {PRELUDES_MAX} informational responses."
+                )
             if self._has_head and self._has_enough_body():
                 return self._found()
             if not self._has_head and self._received >= HEAD_BYTES_MAX:
-                return self._wrong(f"its headers are longer than {HEAD_BYTES_MAX // 1024} KiB")
+                return self._failure(
+                    f"The response headers are longer than {HEAD_BYTES_MAX // 1024} KiB."
+                )
         return None
 
     def end(self) -> ProbeResult:
         """Return the result after the target has closed the connection."""
         if not self._has_head:
-            return self._wrong("the connection was closed without an answer")
+            return self._failure("The connection was closed without a response.")
         return self._found()
 
     def on_status(self, reason: bytes) -> None:
@@ -153,7 +159,7 @@ class HttpResponseReader:
         self._is_complete = self._has_head
 
     def _is_in_final_head(self) -> bool:
-        """Record the status code, unless this is a 1xx response, a trailer or a later response."""
+        """Record the status code and return True, except in 1xx responses or after the headers."""
         if self._has_head or (code := self._parser.get_status_code()) < 200:
             return False
         self._code = code
@@ -178,12 +184,12 @@ class HttpResponseReader:
                 elsewhere = _redirected(self._check, self._code, self._location)
         return ProbeResult(status_of(self._code), f"{text} Output: {output}", elsewhere=elsewhere)
 
-    def _wrong(self, why: str) -> ProbeResult:
+    def _failure(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"{shown(self._check)}: {why}")
 
 
 def _redirected(check: Check, code: int, location: str) -> Check | None:
-    """The check that follows a redirect (RFC 9110, 15.4); None if the target is not HTTP."""
+    """Return the check that follows a redirect (RFC 9110, 15.4), or None if the URL is invalid."""
     target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
     before, after = urlsplit(check.target), urlsplit(target)
     left_behind = {"host"} if urlsplit(location).netloc else set[str]()

@@ -1,10 +1,8 @@
-"""Runs one probe: connect to an address that this node may connect to, ask and read.
+"""Execution of a single probe against an allowed address, including any redirects.
 
-After a redirect all of that is repeated for the new target.
-
-Every probe opens a connection of its own, because a healthy target must accept new ones.  A probe
-ends by its timeout at the latest, uses a few KiB, and then aborts its connection.  Whether a target
-hangs, floods or says nothing, it can only delay its own probe.
+Every probe opens a new connection, because a healthy target must accept new connections. A probe
+uses a few KiB of memory, finishes within its timeout and then aborts its connection. A target that
+hangs or floods the connection can therefore only delay its own probe.
 """
 
 import asyncio
@@ -22,31 +20,35 @@ from waypost._server.probes.script_probe import Scripts
 from waypost._server.transport.dialer import Dialer, NotDialled
 
 REDIRECTS_MAX: Final = 10
+"""Maximum redirects per probe, to break loops.
+
+Go's HTTP client, which Consul uses, also stops at 10.
+"""
 
 
 class ResponseReader(Protocol):
-    """Turns the bytes of an answer into a result."""
+    """Parses the bytes of a response into a probe result."""
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Read the next bytes; returns the result once it is known."""
+        """Parse the next bytes, and return the result if it is known."""
         ...
 
     def end(self) -> ProbeResult:
-        """The connection was closed; returns the result."""
+        """Return the result after the target has closed the connection."""
         ...
 
 
 class Probes:
-    """Runs probes, which share a dialer and TLS contexts."""
+    """Runs probes with a shared dialer and shared TLS contexts."""
 
     def __init__(self, dialer: Dialer, scripts: Scripts | None = None) -> None:
-        """Without ``scripts``, checks that run a script fail."""
+        """Set up the prober. Script checks always fail if ``scripts`` is None."""
         self._dialer = dialer
         self._scripts = scripts
         self._contexts = TlsContexts()
 
     async def probe(self, check: Check) -> ProbeResult:
-        """Probe a target once; takes no longer than the check's timeout."""
+        """Probe a target once, within the check's timeout."""
         if check.kind == "script":
             return await self._run(check)
         timeout_s = check.probe_timeout_ms / 1000
@@ -54,11 +56,14 @@ class Probes:
             async with asyncio.timeout(timeout_s):
                 return await self._follow(check)
         except TimeoutError:
-            return ProbeResult("critical", f"{_head(check)}: timed out after {timeout_s:g} s", True)
+            # ``_FINDINGS`` in ``_protocol.health_checks`` matches the phrase "timed out".
+            return ProbeResult(
+                "critical", f"{_head(check)}: timed out after {timeout_s:g} s.", True
+            )
         except NotDialled as error:
             output, is_busy = f"{_head(check)}: {error}", error.is_busy
             return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
-        except (OSError, ValueError) as error:  # such as a label that IDNA does not allow
+        except (OSError, ValueError) as error:  # ValueError covers invalid IDNA labels.
             is_refused = isinstance(error, ConnectionRefusedError)
             output = f"{_head(check)}: {_describe_error(error)}"
             return ProbeResult("critical", output, is_refused=is_refused)
@@ -66,12 +71,14 @@ class Probes:
     async def _run(self, check: Check) -> ProbeResult:
         if self._scripts is None:
             return ProbeResult(
-                "critical", "this node runs no scripts: start it with waypost serve --check-scripts"
+                "critical",
+                "Script checks are disabled on this node. Start it with 'waypost serve "
+                "--check-scripts'.",
             )
         return await self._scripts.run(check)
 
     async def _follow(self, check: Check) -> ProbeResult:
-        """Probe the target, and then the targets to which it redirects."""
+        """Probe the target and follow any redirects."""
         next_check = check
         for _ in range(REDIRECTS_MAX + 1):
             found = await self._probe(next_check)
@@ -79,7 +86,7 @@ class Probes:
                 return found
             next_check = found.elsewhere
         return ProbeResult(
-            "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times"
+            "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
         )
 
     async def _probe(self, check: Check) -> ProbeResult:
@@ -93,7 +100,7 @@ class Probes:
 
 
 class TlsContexts:
-    """The contexts for the targets of checks, each made when it is first needed."""
+    """A cache of TLS contexts for probes, created on first use."""
 
     def __init__(self) -> None:
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
@@ -102,7 +109,7 @@ class TlsContexts:
         key = (check.tls_skip_verify, check.kind == "grpc")
         context = self._contexts.get(key)
         if context is None:
-            # Reading the system's certificates takes tens of milliseconds, so a thread does it.
+            # Use a thread, because loading the system certificates takes tens of milliseconds.
             made = await asyncio.to_thread(ssl.create_default_context)
             context = self._contexts.setdefault(key, made)
             if check.tls_skip_verify:
@@ -114,7 +121,7 @@ class TlsContexts:
 
 
 class _ProbeConnection(asyncio.Protocol):
-    """Sends a request, and passes the answer to a reader until the result is known."""
+    """Sends a request and feeds the response to a reader until the result is known."""
 
     def __init__(self, request: bytes, reader: ResponseReader | None) -> None:
         self._request = request
@@ -151,11 +158,11 @@ async def _exchange(
         request, reader = http_probe.request_of(check), http_probe.HttpResponseReader(check)
     elif check.kind == "grpc":
         request, reader = grpc_probe.request_of(check), grpc_probe.GrpcResponseReader(check)
-    talk = _ProbeConnection(request, reader)
+    connection = _ProbeConnection(request, reader)
     transport: asyncio.Transport | None = None
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
-            lambda: talk,
+            lambda: connection,
             address,
             port,
             ssl=context,
@@ -163,17 +170,17 @@ async def _exchange(
         )
         if reader is None:
             return ProbeResult("passing", f"TCP connect {check.target}: Success")
-        return await talk.found
+        return await connection.found
     finally:
         if transport is not None:
             transport.abort()
-        if talk.found.done():
+        if connection.found.done():
             with contextlib.suppress(BaseException):
-                talk.found.exception()
+                connection.found.exception()
 
 
 def where(check: Check) -> tuple[str, int, bool]:
-    """The host and the port of a target, and whether to use TLS."""
+    """Return the host and port of a check's target, and whether it uses TLS."""
     if check.kind == "http":
         url = urlsplit(check.target)
         is_tls = url.scheme == "https"

@@ -6,17 +6,17 @@ from waypost._protocol.health_checks import Check, CheckStatus
 
 
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
-    """The health of a target, with the text that people see."""
+    """The status of a probed target and the output shown to users."""
 
     status: CheckStatus
     output: str
     is_slow: bool = False
-    """Whether it took the whole timeout; the next probe then waits in the lane for slow targets."""
+    """Whether the probe timed out, which moves a critical check to the lane for slow targets."""
     is_refused: bool = False
-    """Whether the machine is up and refused the connection."""
+    """Whether the target refused the connection, which shows that its machine is up."""
     is_forbidden: bool = False
-    """Whether this node may not connect to the target, so nothing is known of it."""
+    """Whether this node is not allowed to connect to the target, so its health is unknown."""
     is_busy: bool = False
-    """Whether this node has too many connections to the target's machine to open another one."""
+    """Whether the probe was skipped because this node has too many connections to that machine."""
     elsewhere: Check | None = None
-    """The check to make instead, after a redirect."""
+    """A follow-up check to run instead, such as the target of a redirect."""

@@ -1,6 +1,6 @@
-"""The checks that this node knows, and which of them changed since the last scan.
+"""This node's view of all health checks, updated incrementally from the catalog.
 
-The catalog notes whose checks have changed, so a scan looks only at those.
+The catalog records which instances and nodes have changed checks, so a scan only visits those.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ _Owner = tuple[str, str, str]
 
 
 class RosterEntry:
-    """One check, and how far this node is with it."""
+    """A health check and its scheduling state on this node."""
 
     __slots__ = (
         "appears_by_s",
@@ -43,19 +43,19 @@ class RosterEntry:
         self.state = state
         self.seed = seed_of(*key)
         self.follows: ServiceName = ""
-        """For an alias that this node runs: the service of the instance that it names."""
+        """The target service, if this is an alias check that runs on this node."""
         self.is_late = False
         self.is_mine = False
         self.is_proposing = False
         self.is_slow = False
         self.is_waiting = False
-        """Whether it waits for a free slot."""
+        """Whether the check is waiting for a free probe slot."""
         self.probes: set[asyncio.Task[None]] = set()
-        """Probes that are running: two if the first was slow to answer."""
+        """The running probes. There are two if the first is slow to complete."""
         self.began_s = 0.0
-        """When the first of them began."""
+        """The event loop time at which the first running probe started."""
         self.appears_by_s = 0.0
-        """By when a new target must have appeared; 0 once it has."""
+        """The end of a new target's grace period, or 0 once the grace period is over."""
         self.streak = 0
         self.due_s = 0.0
         self.timer: asyncio.TimerHandle | None = None
@@ -63,23 +63,23 @@ class RosterEntry:
         self.reap: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:
-        """Cancel the running probes, because their results would change nothing."""
+        """Cancel the running probes."""
         for probe in self.probes:
             probe.cancel()
 
 
 class RosterChanges(msgspec.Struct, frozen=True):
-    """What changed since the last scan."""
+    """The checks that have changed since the last scan."""
 
     removed: list[RosterEntry]
     redefined: list[RosterEntry]
-    """New checks, and those with another definition."""
+    """Checks that are new or have a new definition."""
     updated: list[RosterEntry]
-    """Checks of which only the status or the output changed."""
+    """Checks with the same definition but a new status or output."""
 
 
 class Roster:
-    """Every check, by its key."""
+    """All health checks, indexed by key."""
 
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
@@ -87,10 +87,10 @@ class Roster:
         self._of: dict[_Owner, dict[str, RosterEntry]] = {}
 
     def scan(self, checks: CheckTable) -> RosterChanges:
-        """Return what changed since the last scan."""
+        """Update the roster from the catalog's check table and return the changes."""
         changes = RosterChanges([], [], [])
         changed = list(checks.changed or ())
-        if checks is not self._table:  # the first scan, or the catalog was replaced
+        if checks is not self._table:  # This is the first scan, or the catalog was replaced.
             known = (node or (service, id_) for service, id_, node in self._of)
             changed = [*checks.instances, *checks.nodes, *known]
         self._table, checks.changed = checks, {}

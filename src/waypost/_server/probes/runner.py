@@ -1,20 +1,19 @@
-"""Runs this node's share of the health checks, and reports what changes.
+"""Runs this node's share of the health checks and reports status changes.
 
-Every node knows all checks and runs some of them (``assignment``).  A result is proposed to the log
-only if it changes the status of the check, after enough results in a row (``schedule``).  Results
-that confirm the known status cost the log nothing, and neither do repeated reports of a TTL check.
+Every node tracks all checks but runs only some of them (see ``assignment``). A result is proposed
+to the log only when enough consecutive results change the check's status (see ``schedule``).
+Results that confirm the current status, including repeated TTL reports, cause no log writes.
 
-A probe that contradicts the known status is soon repeated.  If a probe is not answered soon, a
-second one starts beside it.  Two failures in a row are therefore needed, and still a failure is
-known within the interval plus the timeout.  A new target has one interval in which it may be
-missing.
+A probe that contradicts the current status is repeated soon. If a probe is slow to complete, a
+second one starts alongside it. This way, a failure requires two failed probes but is still detected
+within the interval plus the timeout. A new target has a grace period of one interval.
 
-A node that is cut off goes on probing and proposes nothing.  Programs may then find no node that
-takes their reports.  When the node hears a majority again, every TTL therefore starts anew.
+A node that has lost contact with the quorum keeps probing but proposes nothing. Clients may be
+unable to report TTL checks during that time, so all TTLs restart when the quorum is back.
 
-A limited number of probes run at once, in two lanes.  A target that is known to be critical and
-used its whole timeout goes to the second lane until it answers.  Targets that hang therefore wait
-for each other, and delay no other check.
+The number of concurrent probes is limited, using two lanes. A critical check whose probe timed out
+moves to the second lane until its target responds. Unresponsive targets therefore only delay each
+other.
 """
 
 import asyncio
@@ -43,24 +42,34 @@ from waypost.model import ServiceName
 log = logging.getLogger("waypost.health_checks")
 
 TICK_S: Final = 0.25
+"""How often member liveness and quorum are checked. It is a fraction of ``CONTACT_TIMEOUT_NS``."""
 SCAN_S_MIN: Final = 0.002
+"""Minimum delay before a roster scan, so that one scan handles a batch of changes."""
 SCAN_SHARE: Final = 20
-"""Between two scans, this many times the duration of a scan must pass."""
+"""The pause between scans as a multiple of the scan time. It limits scans to about 5% of the CPU.
+"""
 CONTACT_TIMEOUT_NS: Final = 2_000_000_000
-"""A member that was silent for longer loses its share of the checks."""
+"""A member loses its checks after this long without contact, which is many missed heartbeats."""
 SLOTS: Final = (2_048, 512)
-"""Probes at once in each lane; fewer if the process may open only few files."""
+"""Maximum concurrent probes in the normal and slow lanes.
+
+Each probe needs a socket, so a low open-file limit reduces both.
+"""
 STARTS_PER_S: Final = 1_000
+"""The rate at which newly assigned checks start, which avoids a burst of connections."""
 RETRY_S: Final = 1.0
+"""Delay before repeating a TTL expiry or a deregistration, which gives the first proposal time to
+commit.
+"""
 RENEW_TTL: Final = "check-heard"
-"""The call for a TTL check that was reported at another node; the body is the check's key."""
+"""The peer call that forwards a TTL renewal to the check's owner. Its body is the check key."""
 
 _decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Lane:
-    """Limits how many probes run at once; the others wait in order."""
+    """A limit on concurrent probes, with a FIFO queue of waiting checks."""
 
     def __init__(self, slots: int) -> None:
         self.free = slots
@@ -73,33 +82,36 @@ class CheckRunner:
     def __init__(
         self, node: Node, probes: Probes, *, slots: tuple[int, int] = SLOTS, files: int = 1 << 20
     ) -> None:
-        """``files`` is how many files this process may open."""
+        """Set up the runner. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
-        self._random = Random()  # for jitter only
+        self._random = Random()  # Only used for jitter.
         self._loop = asyncio.get_running_loop()
         self._roster = Roster()
         self._aliases: dict[ServiceName, set[RosterEntry]] = {}
-        """The alias checks that this node runs, by the service that they follow."""
+        """The alias checks that this node runs, by target service."""
         self._members: tuple[NodeName, ...] = (node.name,)
         self._living: tuple[NodeName, ...] = (node.name,)
         first, second = (max(1, min(most, files // 8)) for most in slots)
         self._lanes = (_Lane(first), _Lane(second))
-        self._tasks: set[asyncio.Task[None]] = set()  # includes probes of removed checks
+        self._tasks: set[asyncio.Task[None]] = set()  # Includes the probes of removed checks.
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
         self._tick: asyncio.TimerHandle | None = None
         self._unlisten: Callable[[], None] = lambda: None
         self._is_cut_off = False
         self._reconnected_s = 0.0
-        """When a majority was last heard again."""
+        """The event loop time at which this node last regained contact with the quorum."""
         self._has_warned = False
-        """Whether the log says that a check was not probed; the first one stands for all."""
+        """Whether a skipped probe has been logged as a warning.
+
+        Later ones are logged at debug level.
+        """
         self.probed = 0
         self.mine = 0
 
     def start(self) -> None:
-        """Run checks from now on; this costs next to nothing while there are none."""
+        """Start running checks. The overhead is negligible while there are none."""
         node = self._node
         node.observers.check_events.local_checks = self
         node.observers.check_events.listeners.append(self._changed)
@@ -123,7 +135,7 @@ class CheckRunner:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # Which checks this node runs
+    # Check assignment
 
     def _changed(self, revision: int, services: Sequence[str]) -> None:  # noqa: ARG002
         self.update_aliases(services)
@@ -152,7 +164,7 @@ class CheckRunner:
             return self._living
         peers = node.peers
         self._members = members
-        if peers is None:  # this engine lists only live members
+        if peers is None:  # Without peers, the engine lists only live members.
             return members or (node.name,)
         now = node.clock()
         return tuple(
@@ -178,7 +190,8 @@ class CheckRunner:
         self._scan_duration_s = time.perf_counter() - began_s
 
     def _assign(self, entry: RosterEntry) -> None:
-        # Other nodes do not know the address of a node, so its own checks wait until it is back.
+        # A node-level check has no address that other nodes could probe, so it stays with its node
+        # even while that node is down.
         nodes = self._members if entry.key[2] else self._living
         owner = self._best_node(entry, nodes) or owner_of(entry.seed, self._living)
         is_mine = owner == self._node.name
@@ -201,7 +214,7 @@ class CheckRunner:
             self._stop_check(entry)
 
     def _best_node(self, entry: RosterEntry, nodes: Sequence[NodeName]) -> NodeName:
-        """The node among these that should run the check; empty if any of them can."""
+        """Return the node that must run the check, or "" if any of ``nodes`` may run it."""
         check = entry.state.check
         machine = required_node(self._node.catalog, entry.key, check)
         return machine if check.runs_on or machine in nodes else ""
@@ -228,12 +241,12 @@ class CheckRunner:
     def _probe_now(self, entry: RosterEntry) -> None:
         if not entry.is_mine:
             return
-        if entry.probes or entry.is_waiting:  # the last probe is not over yet
+        if entry.probes or entry.is_waiting:  # The previous probe is still pending.
             entry.is_late = True
             return
         entry.is_late = False
         check = entry.state.check
-        # Never later than the interval, and a little random, so that checks spread out.
+        # Schedule the next probe within the interval, with jitter to spread the checks out.
         self._probe_in(entry, next_s(check, self._random.random()))
         if check.kind == "alias":
             entry.is_late = entry.is_proposing
@@ -257,7 +270,7 @@ class CheckRunner:
         self._probe(entry, lane)
 
     def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
-        """The first probe has not been answered: start a second one if there is a free slot."""
+        """Start a second probe alongside a slow first one, if the lane has a free slot."""
         entry.second = None
         if lane.free:
             self._probe(entry, lane)
@@ -285,11 +298,11 @@ class CheckRunner:
         try:
             result = await self._probes.probe(requested)
         except Exception as error:
-            log.exception("a probe of %s failed unexpectedly", entry.key)
-            result = ProbeResult("critical", f"the probe failed: {error}")
+            log.exception("The probe for check %s failed unexpectedly.", entry.key)
+            result = ProbeResult("critical", f"The probe failed: {error}")
         self.probed += 1
         entry.is_slow = result.is_slow
-        if entry.second is not None:  # the first probe was answered, so the second is not needed
+        if entry.second is not None:  # The first probe finished, so no second one is needed.
             entry.second.cancel()
             entry.second = None
         this = asyncio.current_task()
@@ -297,7 +310,7 @@ class CheckRunner:
         entry.probes.discard(this)
         if requested is not check and (result.is_refused or result.is_forbidden):
             return
-        # A check of an earlier version does not say where it came from.
+        # Checks registered by older versions have no ``registered_from`` address.
         is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)
         if is_unknown and entry.state.output and not entry.appears_by_s:
             self._keep_status(entry, result)
@@ -309,7 +322,9 @@ class CheckRunner:
 
     def _keep_status(self, entry: RosterEntry, result: ProbeResult) -> None:
         level = logging.DEBUG if self._has_warned else logging.WARNING
-        log.log(level, "%s keeps its status, unprobed: %s", entry.key, result.output)
+        log.log(
+            level, "Check %s could not be probed and keeps its status: %s", entry.key, result.output
+        )
         self._has_warned = True
 
     def _take_result(self, entry: RosterEntry, result: ProbeResult, *, is_sure: bool) -> None:
@@ -320,7 +335,7 @@ class CheckRunner:
         is_first = not state.output or entry.appears_by_s > 0
         left_s = entry.appears_by_s - self._loop.time()
         if left_s > 0 and result.status == "critical" and not is_sure:
-            if not state.output and state.status == "critical":  # so that people see the reason
+            if not state.output and state.status == "critical":  # Show users why it is critical.
                 self._propose(entry, result)
             self._probe_in(entry, appears_in_s(check, left_s))
             return
@@ -329,21 +344,22 @@ class CheckRunner:
         if is_first or is_other or (is_sure and result.status != state.status):
             self._propose(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
-            # The result contradicts the known status: probe again soon, not after a whole interval.
+            # The result contradicts the current status, so confirm it without waiting a full
+            # interval.
             since_s = self._loop.time() - entry.began_s
             self._probe_in(entry, max(0.0, second_s(check) - since_s))
 
     def update_aliases(self, services: Iterable[ServiceName]) -> None:
-        """Update the alias checks that follow these services."""
+        """Reevaluate the alias checks that target these services."""
         if self._aliases:
             for service in services:
                 for entry in self._aliases.get(service, ()):
                     self._probe_in(entry, 0)
 
-    # TTL
+    # TTL checks
 
     def reported(self, keys: Mapping[CheckKey, bool]) -> None:
-        """An entry of the log reported these checks, or (True) registered them again."""
+        """Handle checks that a log entry reported (False) or registered again (True)."""
         for key, is_again in keys.items():
             entry = self._roster.entries.get(key)
             if entry is None or not entry.is_mine:
@@ -352,14 +368,14 @@ class CheckRunner:
             if check.kind == "ttl":
                 self._renew(entry)
             elif is_again and check.kind != "manual":
-                state = self._state(entry)  # the roster's copy is as old as the last scan
+                state = self._state(entry)  # The roster's copy may be stale.
                 if state is not None and state.status == "critical":
-                    # Its program was started again and may not listen yet.
+                    # The service has restarted and may not be listening yet.
                     entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
                     self._probe_in(entry, 0)
 
     async def renew_ttl(self, state: CheckState) -> bool:
-        """Renew a TTL check whose status is the same; False if its owner did not hear of it."""
+        """Renew a TTL check without a log write. Return False if its owner did not renew it."""
         key = (state.service, state.id, state.node, state.check.id)
         if self._renew_own_ttl(key):
             return True
@@ -382,7 +398,7 @@ class CheckRunner:
             return False
         state = self._state(entry)
         if state is None or state.status == "critical" or entry.is_proposing:
-            return False  # it may have just expired, so the report must go through the log
+            return False  # The check may have just expired, so the report must use the log.
         self._renew(entry)
         return True
 
@@ -390,18 +406,18 @@ class CheckRunner:
         entry.due_s = self._loop.time() + entry.state.check.ttl_ms / 1000
 
     def _on_ttl_timer(self, entry: RosterEntry) -> None:
-        """The timer of a TTL check went off; if the check was renewed meanwhile, set it again."""
+        """Expire a TTL check unless it was renewed, and reschedule its timer."""
         now_s = self._loop.time()
         late_s = now_s - entry.due_s
         state = self._state(entry)
         if late_s >= TICK_S and state is not None and state.status != "critical":
-            # This node was stalled, so reports may still wait in its sockets.
+            # This node was stalled, so renewals may still be waiting in its socket buffers.
             entry.due_s = now_s + min(late_s, RETRY_S)
         elif late_s >= 0:
             if state is not None and state.status != "critical" and not entry.is_proposing:
                 ttl_s = state.check.ttl_ms / 1000
-                last = f" (last: {state.output})" if state.output else ""
-                why = f"TTL expired: nothing was reported for {ttl_s:g} s{last}"
+                last = f" Last output: {state.output}" if state.output else ""
+                why = f"TTL expired after {ttl_s:g} s without a report.{last}"
                 self._propose(entry, ProbeResult("critical", why))
             entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, entry.state.check.ttl_ms / 1000))
         entry.timer = self._loop.call_at(max(entry.due_s, now_s + 0.001), self._on_ttl_timer, entry)
@@ -423,11 +439,11 @@ class CheckRunner:
         state = self._state(entry)
         if state is None or state.status != "critical":
             return
-        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)  # tries again if this fails
+        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)  # Retry in case this fails.
         check = state.check
         may_recover_s = max(check.ttl_ms, check.interval_ms + check.timeout_ms) / 1000
         if self._loop.time() < self._reconnected_s + may_recover_s:
-            return  # until then no report of its recovery could arrive
+            return  # A recovery could not have been reported yet.
         self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
 
     def _propose(self, entry: RosterEntry, result: ProbeResult) -> None:
@@ -446,7 +462,7 @@ class CheckRunner:
             return
         entry.is_proposing = True
         self._node.offer(
-            encode_part([command]), [command], _ProposedOpinion(entry, self._probe_in), 0
+            encode_part([command]), [command], _ProposalListener(entry, self._probe_in), 0
         )
 
     def _state(self, entry: RosterEntry) -> CheckState | None:
@@ -454,8 +470,8 @@ class CheckRunner:
         return self._node.catalog.checks.find((service, instance_id), node, check_id)
 
 
-class _ProposedOpinion:
-    """Receives the outcome of a proposal; after that, the next result may be proposed."""
+class _ProposalListener:
+    """Receives the outcome of a proposal and allows the check to propose its next result."""
 
     __slots__ = ("_entry", "_probe_in")
 
@@ -471,4 +487,4 @@ class _ProposedOpinion:
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         self._entry.is_proposing = False
-        log.debug("%s: not committed: %s", self._entry.key, error)
+        log.debug("The update for check %s was not committed: %s", self._entry.key, error)

@@ -1,16 +1,16 @@
-"""When a check is probed, and how many results in a row change its status.
+"""Probe timing, and the number of consecutive results needed to change a check's status.
 
-A failure counts only if two probes in a row find it, and still it is known within the interval plus
-the timeout.  For this, the first probe starts early enough that a second one can start within the
-same interval, without waiting for the answer to the first.  Each probe has its whole timeout, so a
-target that is slow but healthy passes.  Only the second probe is early: a check that needs five
-failures in a row is meant to ignore a failure that ends within a few intervals.
+By default a failure needs two consecutive failed probes, yet it is detected within the interval
+plus the timeout. To achieve this, the first probe starts early enough for a second one to start in
+the same interval, without waiting for the first to complete. Each probe gets its full timeout, so a
+slow but healthy target passes. Only the second probe starts early, because a check that requires
+five consecutive failures is meant to tolerate an outage of a few intervals.
 
-A program often registers a moment before it listens, or moves to a new port a moment before it
-opens it.  A new target therefore has one interval in which it may be missing.  Until then it is
-probed less and less often, and a failure does not count.
+A program often registers, or changes its port, shortly before it starts listening. A new target
+therefore gets a grace period of one interval, during which it is probed with increasing delays and
+failures are ignored.
 
-These functions are pure: the caller passes times and random numbers.
+These functions are pure. The caller passes in times and random numbers.
 """
 
 from typing import Final
@@ -18,35 +18,44 @@ from typing import Final
 from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
 
 SECOND_SHARE: Final = 20
+"""The interval divided by this is the delay of a confirming probe.
+
+A small delay keeps the probe rate close to the configured one.
+"""
 SECOND_S_MAX: Final = 1.0
+"""Maximum delay of a confirming probe, so that long intervals do not delay the confirmation."""
 SOON_S: Final = 0.25
+"""Minimum delay between probes in the grace period, to avoid flooding a starting target."""
 EARLIEST: Final = 0.94
+"""Lower bound of the jitter factor for the probe period. Jitter spreads the checks over time."""
 LATEST: Final = 0.99
+"""Upper bound of the jitter factor. It is below 1 so that a late timer still meets the interval."""
 
 
 def second_s(check: Check) -> float:
-    """How long after the start of one probe another one may confirm or contradict it."""
+    """Return the seconds between the start of a probe and the start of a confirming probe."""
     return min(SECOND_S_MAX, check.interval_ms / 1000 / SECOND_SHARE)
 
 
 def next_s(check: Check, fraction: float) -> float:
-    """How long after the start of one probe the next one starts; ``drawn`` spreads checks apart.
+    """Return the seconds between the starts of two regular probes.
 
-    Together with ``second_s`` this is less than the interval.
+    ``fraction`` is a random number between 0 and 1 that adds jitter. The result plus ``second_s``
+    is always less than the check's interval.
     """
     room_s = check.interval_ms / 1000 - second_s(check)
     return room_s * (EARLIEST + (LATEST - EARLIEST) * fraction)
 
 
 def appears_in_s(check: Check, left_s: float) -> float:
-    """How soon to probe a missing new target again, with ``left_s`` left of its interval."""
+    """Return the delay before probing a new target again, given the grace period it has left."""
     return min(left_s, max(SOON_S, check.interval_ms / 1000 - left_s))
 
 
 def needs_second(state: CheckState, streak: int) -> bool:
-    """Whether a first failure would need a second one to count, so that both may run at once.
+    """Return True if a failure would need confirmation, so that a second probe may start early.
 
-    A script never runs twice at once.
+    Script checks never run concurrently with themselves.
     """
     is_known_well = bool(state.output) and state.status != "critical"
     if state.check.kind == "script":
@@ -55,11 +64,11 @@ def needs_second(state: CheckState, streak: int) -> bool:
 
 
 def judge(check: Check, known: CheckStatus, found: CheckStatus, streak: int) -> tuple[bool, int]:
-    """Return whether the status should change to what was found, and the new streak.
+    """Return whether the status should change from ``known`` to ``found``, and the new streak.
 
-    The streak counts the results in a row that are better than the known status; worse ones count
-    as negative numbers.  A result that confirms the known status, or differs from it in the other
-    direction, starts the count anew.
+    The streak counts consecutive results that differ from the known status. It is positive for
+    better results and negative for worse ones. A result that matches the known status, or differs
+    in the opposite direction, restarts the count.
     """
     if found == known:
         return False, 0

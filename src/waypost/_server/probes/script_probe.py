@@ -1,14 +1,15 @@
-"""Runs programs as health checks, as Consul's agents do: exit code 0 passes, 1 warns, others fail.
+"""Script checks. As in Consul, exit code 0 is passing, 1 is a warning and any other is critical.
 
-A node does this only if it was started with ``serve --check-scripts``, and only for checks that a
-program on its own machine registered (``Check.runs_on``).
+A node only runs scripts if it was started with ``serve --check-scripts``, and only for checks that
+were registered from its own machine (``Check.runs_on``).
 
-A program runs without a shell and without input.  It gets the node's environment except for the
-variables of Waypost, and a process group of its own.  At its timeout, or if nobody needs the result
-any more, the whole group is killed.  If a program leaves other processes behind, these go on, and
-only their output is ignored.  A limited number of programs run at once, and the others wait in
-order.  The last 4 KiB of a program's output are kept.  After ``PRINTED_BYTES_MAX`` its output is no
-longer read.
+A script runs in its own process group, without a shell or standard input. It inherits the node's
+environment, except for the ``WAYPOST_`` variables. The whole group is killed if the script times
+out or the probe is canceled. Processes that outlive a script that exited normally keep running, but
+their output is ignored.
+
+A limited number of scripts run concurrently, and the rest are queued. The last 4 KiB of output are
+retained, and reading stops after ``PRINTED_BYTES_MAX`` bytes.
 """
 
 import asyncio
@@ -22,30 +23,35 @@ from typing import IO, Final, cast
 from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check, CheckStatus
 from waypost._server.probes.probe_result import ProbeResult
 
-AT_ONCE: Final = 32
+CONCURRENCY_MAX: Final = 32
+"""Maximum number of concurrent scripts. Each one costs a process and a thread."""
 PRINTED_BYTES_MAX: Final = 1 << 20
+"""Maximum output read from a script, so that endless output cannot keep the event loop busy."""
 LINGER_S: Final = 0.5
-"""How long after a program's end its own child processes may hold its output open."""
+"""How long to wait for the output pipe to close.
+
+It is short because child processes may keep the pipe open indefinitely.
+"""
 _STATUSES: Final[dict[int, CheckStatus]] = {0: "passing", 1: "warning"}
 
 
 class Scripts:
-    def __init__(self, at_once: int = AT_ONCE) -> None:
+    def __init__(self, at_once: int = CONCURRENCY_MAX) -> None:
         self._slots = asyncio.Semaphore(at_once)
 
     async def run(self, check: Check) -> ProbeResult:
-        """Run a check's program once; once started, it takes no longer than the check's timeout."""
+        """Run a check's script once. The timeout starts when the script does."""
         async with self._slots:
             try:
                 process = _started(check)
             except (OSError, ValueError) as error:
-                return ProbeResult("critical", f"{check.args[0]} could not be started: {error}")
+                return ProbeResult("critical", f"Could not start {check.args[0]}: {error}")
             return await _followed(check, process)
 
 
 def _started(check: Check) -> "subprocess.Popen[bytes]":
-    # Not asyncio's own function: uvloop's version forks, which stops the loop for 40 ms if this
-    # process has 2 GiB of memory.  This one uses vfork, which takes a third of a millisecond.
+    # Avoid asyncio's subprocess API. With uvloop it forks, which blocks the loop for 40 ms in a 2
+    # GiB process. Popen uses vfork, which takes a third of a millisecond.
     return subprocess.Popen(
         check.args,
         bufsize=0,
@@ -58,7 +64,7 @@ def _started(check: Check) -> "subprocess.Popen[bytes]":
 
 
 async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
-    """Read a program's output until it ends or its time is up."""
+    """Collect a script's output until it exits or times out, and return the result."""
     name, timeout_s = check.args[0], check.probe_timeout_ms / 1000
     ended, output = _end_of(process), _Output()
     try:
@@ -70,16 +76,18 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
             await asyncio.wait((output.is_over,), timeout=LINGER_S)
         code = process.returncode
     finally:
-        if process.returncode is None:  # it was not reaped, so no other process has its number
+        if process.returncode is None:  # Not reaped yet, so the PID cannot have been reused.
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await asyncio.wait((ended,), timeout=LINGER_S)
         await output.closed()
         cast("IO[bytes]", process.stdout).close()
     if code is None:
-        text = f"{name}: timed out after {timeout_s:g} s\n{output.text}"
+        text = f"{name} timed out after {timeout_s:g} s.\n{output.text}"
         return ProbeResult("critical", text, True)
-    return ProbeResult(_STATUSES.get(code, "critical"), output.text or f"{name}: exit code {code}")
+    return ProbeResult(
+        _STATUSES.get(code, "critical"), output.text or f"{name} exited with code {code}."
+    )
 
 
 def _end_of(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
@@ -88,7 +96,7 @@ def _end_of(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
 
     def wait() -> None:
         process.wait()
-        with contextlib.suppress(RuntimeError):  # the loop is closed
+        with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             loop.call_soon_threadsafe(ended.set_result, None)
 
     Thread(target=wait, name="waypost-script", daemon=True).start()
@@ -96,7 +104,7 @@ def _end_of(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
 
 
 class _Output(asyncio.Protocol):
-    """Keeps the end of what a program prints."""
+    """Collects the tail of a script's output."""
 
     def __init__(self) -> None:
         self.is_over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -114,7 +122,7 @@ class _Output(asyncio.Protocol):
             self._pipe.close()
 
     async def closed(self) -> None:
-        """Stop reading, and return when the pipe is closed."""
+        """Stop reading and wait for the pipe to close."""
         if self._pipe is not None:
             self._pipe.close()
             # If the pipe was still being connected, ``connection_lost`` may never be called.
