@@ -29,7 +29,7 @@ def test_a_wrong_url_is_refused_with_a_remedy_and_without_its_secret(url: str, r
 
 def test_a_token_leaves_the_machine_in_clear_only_if_that_is_asked_for(tmp_path: Path) -> None:
     (file := tmp_path / "token").write_text("secret\n")
-    with pytest.raises(Invalid, match="in clear"):
+    with pytest.raises(Invalid, match="in plaintext"):
         parse_location("consul://localhost,far", str(file))
     for url in ("consul://localhost", "consul://far?tls=true", "consul://far?insecure=true"):
         assert parse_location(url, str(file)).token() == "secret"

@@ -1,6 +1,8 @@
-"""Copies instances between two registries, for as long as both are in use.
+"""Continuous copying of instances between two registries.
 
-``reconciler.py`` decides what to write, and is pure.  ``loop.py`` runs it on two *sides*, of
-which ``schemes/`` has one for each kind of registry.  A sync stores nothing: each copy says where
-it came from, so a sync that starts again finds its own work in the registries.
+``reconciler`` contains the pure logic that decides which writes are needed. ``loop`` runs it
+against two backends, and ``backends`` has an implementation for each type of registry.
+
+A sync is stateless. Each copy records its origin, so a restarted sync recognizes its own copies in
+the registries.
 """

@@ -1,4 +1,4 @@
-"""What a sync needs of a registry: to follow its instances, and to write copies."""
+"""The interface through which a sync watches a registry's instances and writes copies to it."""
 
 import asyncio
 import importlib
@@ -15,14 +15,18 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
 
 REQUESTS_MAX: Final = 8
-"""How many requests a registry gets at the same time, besides watches."""
+"""Maximum concurrent requests to a registry, excluding watches, so that a sync cannot overload it.
+"""
 TIMEOUT_S: Final = 30.0
+"""Timeout for a request to a registry. It must exceed the wait time of Consul's blocking queries.
+"""
 _UNREADABLE_MAX: Final = 1_000
+"""Maximum unreadable entries to track. This limits memory use if a prefix holds unrelated data."""
 _T = TypeVar("_T")
 
 
 class Backend(ABC):
-    """A registry, and a live view of it."""
+    """A connection to a registry and a live view of its instances."""
 
     lag_s = 3.0
 
@@ -30,29 +34,32 @@ class Backend(ABC):
         self.location = location
         self.name, self.backend_type = location.name, location.backend_type
         self.is_named = True
-        """False while the registry itself has yet to say what it is called."""
+        """False until the registry has reported its own name, if its name comes from the server."""
         self.services: Services = {}
         self.is_current = False
-        """Whether ``services`` is complete and is being kept up to date."""
+        """Whether ``services`` is complete and up to date."""
         self.copies_from: str | None = None
-        """The name of the other side, while a sync writes to this one."""
+        """The name of the source registry while a sync is writing to this backend."""
         self.attempts = 0
-        """How often ``follow`` has failed; it chooses the next server by that."""
+        """The number of times ``follow`` has failed, which selects the next server to try."""
         self.unreadable: dict[str, str] = {}
-        """What is not an instance although it is in the place of one, and why."""
+        """The reason why each malformed entry could not be read as an instance."""
         self.listeners: list[Callable[[Iterable[ServiceName]], None]] = []
 
     @abstractmethod
     async def follow(self) -> None:
-        """Connect, call ``show_all``, and show each change.  It ends only with an exception."""
+        """Connect, call ``show_all``, then call ``show`` for each change. Exit only by raising."""
 
     @abstractmethod
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """See ``reconciler.BackendView``."""
+        """Predict how a copy would be read back. See ``reconciler.BackendView.stored``."""
 
     @abstractmethod
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
-        """Return for each step why it was refused, or nothing; raise if the registry is away."""
+        """Apply the steps, and return a rejection reason for each, or "" if it succeeded.
+
+        Raises an exception if the registry is unreachable.
+        """
 
     def show_all(self, entries: Iterable[BackendEntry]) -> None:
         found: Services = {}
@@ -62,7 +69,7 @@ class Backend(ABC):
         self._notify([name for name in before | found if before.get(name) != found.get(name)])
 
     def show(self, old: Iterable[BackendEntry], new: Iterable[BackendEntry]) -> None:
-        """Replace some entries by others."""
+        """Replace the ``old`` entries in the view with the ``new`` ones, and notify listeners."""
         touched: dict[ServiceName, Entries] = {}
         for entry in old:
             name = entry.instance.service
@@ -78,7 +85,7 @@ class Backend(ABC):
         self._notify(touched)
 
     def reading(self, what: str) -> "_Reading":
-        """Leave out one entry that cannot be read, so that it does not stop all others."""
+        """Return a context manager that records and suppresses parse errors for one entry."""
         return _Reading(self.unreadable, what)
 
     def _notify(self, names: Iterable[ServiceName]) -> None:
@@ -87,7 +94,7 @@ class Backend(ABC):
 
 
 class _Reading(msgspec.Struct, gc=False):
-    """Each entry of a registry passes here, and ``contextmanager`` would be slower."""
+    """The context manager for ``reading``. It runs per entry, so it avoids ``@contextmanager``."""
 
     unreadable: dict[str, str]
     what: str
@@ -104,15 +111,15 @@ class _Reading(msgspec.Struct, gc=False):
 
 
 class SingleWrites(Backend):
-    """A registry that takes one request for each instance."""
+    """A backend that needs a separate write request for each instance."""
 
     @abstractmethod
     async def put(self, copy: BackendEntry) -> None:
-        """Add or replace a copy; raises ``Rejected`` if the registry refuses this one."""
+        """Add or replace a copy. Raise ``Rejected`` if the registry rejects it."""
 
     @abstractmethod
     async def delete(self, entry: BackendEntry) -> None:
-        """Remove a copy if it is there; raises like ``put``."""
+        """Remove a copy if it exists. Raise ``Rejected`` if the registry rejects the removal."""
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         refusals = [""] * len(steps)
@@ -129,7 +136,7 @@ class SingleWrites(Backend):
 
 
 async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]]) -> None:
-    """Work on ``REQUESTS_MAX`` items at a time; the first failure ends all."""
+    """Run ``work`` on every item, ``REQUESTS_MAX`` at a time. Any failure cancels the rest."""
     left = iter(list(items))
 
     async def worker() -> None:
@@ -142,13 +149,14 @@ async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]])
 
 
 def open_backend(location: Location) -> Backend:
-    """Make the side for a URL, without connecting yet."""
+    """Create the backend for a location without connecting to it."""
     backend_type = location.backend_type
     try:
         module = importlib.import_module(f"waypost._server.sync.backends.{backend_type}")
     except ModuleNotFoundError as error:
         raise Invalid(
-            f"{backend_type}: {error.name} is not installed here: pip install {error.name}"
+            f"The {backend_type} backend requires {error.name}, which is not installed. Run 'pip "
+            f"install {error.name}'."
         ) from None
     backend: Backend = getattr(module, f"{backend_type.title()}Backend")(location)
     return backend

@@ -1,23 +1,28 @@
-"""Tells a mass disappearance from providers that leave.
+"""Detection of mass disappearances, as opposed to normal deregistrations.
 
-A registry that has lost its data, or its network, shows few instances although all of them still
-run.  Only the net loss counts: instances that are replaced, or move to the other side, are none.
+A registry that has lost its data or its network lists few instances, even though they are all still
+running. Only the net loss counts, so instances that are replaced or move to the other registry are
+ignored.
 """
 
 from collections import deque
 from typing import Final
 
 WINDOW_S: Final = 30.0
+"""The period over which losses are summed, since leases expire gradually after a network failure.
+"""
 MANY: Final = 10
+"""Minimum loss that counts as a mass disappearance, so that a small registry can scale down."""
 SEVERAL: Final = 5
+"""The number of losses within ``DOUBT_S`` that delays deletions. Fewer losses are routine."""
 DOUBT_S: Final = 2.0
-"""How long deletions wait when several come at once, since they may be the first of many."""
+"""How long deletions are delayed after several losses, in case many more follow."""
 
 
 class Disappearances:
     def __init__(self) -> None:
         self._earlier: deque[tuple[float, int, int]] = deque()
-        """Until when the source had how many instances, and how many had moved to the target."""
+        """Past counts, as (valid until, instances in the source, instances moved to the target)."""
         self._counts: tuple[int, int] = (0, 0)
 
     def note(self, at_source: int, moved: int, now_s: float) -> None:
@@ -28,10 +33,14 @@ class Disappearances:
             self._earlier.popleft()
 
     def is_mass(self, now_s: float, *, after_outage: bool) -> bool:
-        """Whether more than half are gone and they are many, or several at once that were all."""
+        """Return True if the recent losses are a mass disappearance.
+
+        Either many instances are gone and they were the majority, or the last few instances
+        disappeared together.
+        """
         left = self._counts[0]
         lost = self._lost_since(now_s - WINDOW_S)
-        many = 2 if after_outage else MANY  # it has probably started again without its data
+        many = 2 if after_outage else MANY  # After an outage, data loss is likely.
         return (lost >= many and lost > left) or (left == 0 and self.is_in_doubt(now_s))
 
     def is_in_doubt(self, now_s: float) -> bool:

@@ -1,7 +1,7 @@
-"""An instance in any registry, and the mark that tells a copy from an original.
+"""A registry-neutral instance, and the marker that distinguishes copies from originals.
 
-The mark lists the registries that a copy has come through, like the AS path of BGP (RFC 4271,
-9.1.2).  Nothing is copied to a registry on its own path, so no arrangement of syncs has a loop.
+The marker lists the registries that a copy has passed through, like the AS path in BGP (RFC 4271,
+section 9.1.2). An entry is never copied to a registry on its own path, so syncs cannot form a loop.
 """
 
 import hashlib
@@ -28,38 +28,39 @@ from waypost.model import (
 )
 
 UNREADABLE: Final = (Invalid, ValueError, RecursionError, msgspec.MsgspecError)
-"""What translating one odd entry may raise."""
+"""The exceptions that translating a malformed entry can raise."""
 MARK: Final = "waypost-sync"
-"""The key in a copy's meta for its path: names with commas between them, the original's first."""
+"""The metadata key for a copy's path, a comma-separated list of registries starting at the origin.
+"""
 ID_KEY: Final = "waypost-id"
-"""The key for a copy's id, in a registry that has no ids."""
+"""The metadata key that stores a copy's id in registries that have no instance ids."""
 _NOT_IN_ID: Final = re.compile(r"^[^A-Za-z0-9]|[^A-Za-z0-9._:@-]")
 
 
 class BackendEntry(msgspec.Struct, frozen=True, gc=False):
-    """An instance as one registry has it.  It may be beyond Waypost's limits."""
+    """An instance as stored in one registry. It may exceed Waypost's limits."""
 
     key: str
-    """What that registry finds it by, within its service."""
+    """The key that identifies the instance within its service in that registry."""
     instance: Instance
     health: Health = "passing"
     spelling: str = ""
-    """The name of its service as that registry has it, if it can write one name in several ways."""
+    """The registry's exact spelling of the service name, if it allows several spellings."""
 
     @property
     def path(self) -> list[str]:
-        """The registries that it has come through; empty for an original."""
+        """The registries that this copy has passed through. Empty for an original."""
         mark = self.instance.meta.get(MARK)
         return mark.split(",") if mark else []
 
     @property
     def source(self) -> str:
-        """The last of them."""
+        """The registry that this entry was directly copied from. Empty for an original."""
         return self.instance.meta.get(MARK, "").rpartition(",")[2]
 
     @property
     def written_service(self) -> str:
-        """The name under which a copy is written, in a registry without namespaces."""
+        """The service name to use when writing the copy to a registry without namespaces."""
         return self.spelling or dotted_name(self.instance.shown_service)
 
     @property
@@ -68,22 +69,24 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 Entries = dict[str, BackendEntry]
-"""Those of one service, by key."""
+"""The entries of one service, by key."""
 Services = dict[ServiceName, Entries]
 
 
 def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
-    """Mark an entry of the registry ``source``, for one that spells its service so.
+    """Return a marked copy of an entry from the registry ``source``.
 
-    A copy never has the id of its original.  A provider that moves takes its id along, and a late
-    write of the sync would overwrite or delete its new registration.
+    ``spelling`` is the target registry's spelling of the service name.
+
+    A copy never reuses the id of its original. A provider that migrates to the target keeps its id,
+    so a delayed write by the sync could otherwise overwrite or delete its new registration.
     """
     instance = entry.instance
     copy_id = f"{instance.id}@{source}"
     if len(copy_id) > ID_CHARS_MAX or _NOT_IN_ID.search(copy_id):
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
-    meta.pop(NOTES_KEY, None)  # it has the original's id and node
+    meta.pop(NOTES_KEY, None)  # The notes contain the original's id and node.
     return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
 
 
@@ -92,7 +95,7 @@ def digest(text: str) -> str:
 
 
 def flat_meta(instance: Instance) -> dict[str, str]:
-    """Its meta with weight, zone, version, tags and ports, for a registry without such fields."""
+    """Return the metadata with weight, zone, version, tags and ports added as plain keys."""
     fields = {
         "weight": "" if instance.weight is None else f"{instance.weight:g}",
         "zone": instance.zone,
@@ -106,7 +109,7 @@ def flat_meta(instance: Instance) -> dict[str, str]:
 def read_instance(
     name: str, instance_id: str, host: str, port: int, pairs: Mapping[str, object]
 ) -> Instance:
-    """Make an instance whose weight, zone, version and tags are in its meta, if anywhere."""
+    """Build an instance, taking its weight, zone, version and tags from the metadata ``pairs``."""
     meta = {
         key: value if isinstance(value, str) else msgspec.json.encode(value).decode()
         for key, value in pairs.items()
@@ -145,5 +148,5 @@ def address_of(instance: Instance) -> str:
 def split_address(address: str) -> tuple[str, int]:
     try:
         return parse_host_port(address)
-    except ValueError:  # the text is not shown: it may be any value of a key-value store
-        raise Invalid("its address is not of the form host:port") from None
+    except ValueError:  # Don't quote the text, which could be any value in a key-value store.
+        raise Invalid("The address is not in host:port format.") from None

@@ -1,4 +1,4 @@
-"""What the registries with an HTTP API share: connections, errors, and the pace of polling."""
+"""Connection handling, error mapping and poll pacing for backends with an HTTP API."""
 
 import asyncio
 import time
@@ -14,18 +14,20 @@ from waypost._server.sync.entries import BackendEntry
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 POLL_S: Final = 0.5
+"""Minimum pause between polls, which balances sync latency against load on the registry."""
 _PAUSES_PER_READ: Final = 3
+"""The pause as a multiple of the read time, so that polling takes about a quarter of the time."""
 
 
 class HttpBackend(SingleWrites):
     root = ""
-    """The path of the API, unless the URL has one."""
+    """The default base path of the API, used if the URL has no path."""
     _http: httpx2.AsyncClient
     headers: dict[str, str]
 
     @abstractmethod
     async def watch(self) -> None:
-        """Like ``follow``, once requests can be made."""
+        """Implement ``follow``. This is called once the HTTP client is ready."""
 
     async def follow(self) -> None:
         self.headers = {"Accept": "application/json"}
@@ -42,7 +44,7 @@ class HttpBackend(SingleWrites):
     async def request(
         self, method: str, path: str, *, accept: tuple[int, ...] = (), **request: Any
     ) -> httpx2.Response:
-        """Make a request.  Any status but success and those in ``accept`` raises an error."""
+        """Send a request, and raise an error unless its status is 2xx or listed in ``accept``."""
         response = await self._http.request(method, path, headers=self.headers, **request)
         if response.is_success or response.status_code in accept:
             return response
@@ -51,12 +53,12 @@ class HttpBackend(SingleWrites):
     async def keep_renewing(
         self, renew: Callable[[BackendEntry], Awaitable[None]], every_s: float
     ) -> None:
-        """Renew the leases of the copies that this sync is responsible for."""
+        """Renew the leases of this sync's copies every ``every_s`` seconds."""
 
         async def renew_present(place: tuple[str, str]) -> None:
             entry = self.services.get(place[0], {}).get(place[1])
             if entry is not None and entry.source == self.copies_from:
-                with suppress(Rejected):  # it is gone, which the next read will show
+                with suppress(Rejected):  # The copy is gone, and the next read will notice.
                     await renew(entry)
 
         while True:
@@ -68,17 +70,17 @@ class HttpBackend(SingleWrites):
 
 
 def refusal(method: str, path: str, status: int, body: bytes | bytearray) -> WaypostError:
-    """The error for an answer that is no success."""
+    """Return the exception for an unsuccessful HTTP response."""
     text = body[:200].decode(errors="replace").strip()
-    message = f"{method} {path} was answered with {status} {text}"
+    message = f"{method} {path} returned {status} {text}"
     if status == 401 or (status == 403 and method == "GET"):
-        return Unauthenticated(f"{message}: check the token file")
-    # Consul and Nacos refuse an invalid instance with 500, too.
+        return Unauthenticated(f"{message.rstrip('. ')}. Check the token file.")
+    # Status 500 counts as a rejection, because Consul and Nacos use it for invalid instances.
     return Unavailable(message) if status == 429 or status > 500 else Rejected(message)
 
 
 async def paced(read: Callable[[], Awaitable[object]]) -> None:
-    """Read once, and then pause: the longer, the more work it was for the registry."""
+    """Call ``read`` once, then sleep in proportion to the time that it took."""
     began_s = time.monotonic()
     await read()
     await asyncio.sleep(min(max(POLL_S, _PAUSES_PER_READ * (time.monotonic() - began_s)), 10))

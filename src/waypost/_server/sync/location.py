@@ -1,4 +1,4 @@
-"""The URL of a registry: where it is, how to get in, and what copies from there call it."""
+"""Parsing of registry URLs, which specify the addresses, credentials and name of a registry."""
 
 import re
 import ssl
@@ -23,7 +23,7 @@ BACKENDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "waypost": (8300, ()),
     "zookeeper": (2181, (*_ACCESS, "layout")),
 }
-"""The usual port of each, and its options besides ``name`` and ``token-file``."""
+"""The default port of each backend, and its URL options other than ``name`` and ``token-file``."""
 _SCOPE: Final = {
     "dc": "",
     "namespace": "public",
@@ -32,7 +32,7 @@ _SCOPE: Final = {
     "layout": "grpc",
     "port": "",
 }
-"""The options that choose which instances a sync sees, with their defaults."""
+"""The options that select which instances a sync sees, and their defaults."""
 _URL: Final = re.compile(r"(\w+)://([^/?]*)([^?]*)\??(.*)")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 
@@ -40,16 +40,17 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 class Location(msgspec.Struct, frozen=True):
     backend_type: str
     addresses: tuple[str, ...]
-    """``host:port`` of each server; empty if a file says where they are."""
+    """The ``host:port`` of each server. Empty if the addresses come from a file or the environment.
+    """
     path: str
     options: dict[str, str]
 
     @property
     def name(self) -> str:
-        """What the registry is called in the marks of copies."""
+        """The name that identifies this registry in the markers of copies."""
         parts = [self.backend_type, min(self.addresses, default=""), self.path.strip("/")]
         scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
-        if self.backend_type == "zookeeper":  # a path has only one layout
+        if self.backend_type == "zookeeper":  # A path has only one layout.
             scope.pop("layout", None)
         parts += [scope.get(key, "") for key in _SCOPE]
         name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")
@@ -67,21 +68,24 @@ class Location(msgspec.Struct, frozen=True):
         return tuple(f"{'https' if self.has_tls else 'http'}://{each}" for each in self.addresses)
 
     def token(self) -> str:
-        """What the token file says now, so that it can be replaced without a restart."""
+        """Read the token file. It is not cached, so the token can be rotated without a restart."""
         if "token-file" not in self.options:
             return ""
         file = self.options["token-file"]
         token = Path(file).read_text(errors="replace").strip()
         if not token or not token.isprintable():
-            raise Invalid(f"token-file: {file} must have exactly one line", field="token-file")
+            raise Invalid(
+                f"The token file {file} must contain exactly one line.", field="token-file"
+            )
         return token
 
     def login(self) -> tuple[str, str]:
-        """The user and the password in the token file; both are empty without one."""
+        """Return the username and password from the token file, or two empty strings."""
         user, colon, password = self.token().partition(":")
         if user and not colon:
             raise Invalid(
-                f"token-file: {self.backend_type} needs USER:PASSWORD", field="token-file"
+                f"The token file for {self.backend_type} must contain USER:PASSWORD.",
+                field="token-file",
             )
         return user, password
 
@@ -91,37 +95,48 @@ class Location(msgspec.Struct, frozen=True):
             if "cert" in self.options:
                 context.load_cert_chain(self.options["cert"], self.options.get("key"))
         except OSError as error:
-            raise Invalid(f"ca, cert and key must be PEM files: {error}", field="ca") from None
+            raise Invalid(
+                f"The ca, cert and key options must refer to PEM files: {error}", field="ca"
+            ) from None
         return context
 
     def layout(self, *layouts: str) -> str:
-        """The one that was chosen, by default the first."""
+        """Return the ``layout`` option, validated against ``layouts``. The first is the default."""
         layout = self.options.get("layout", layouts[0])
         if layout not in layouts:
-            raise Invalid(f"layout: {none_of(layout, layouts)}", field="layout")
+            raise Invalid(f"Unknown layout: {none_of(layout, layouts)}", field="layout")
         return layout
 
 
 def parse_location(url: str, token_file: str | None = None, ca: str | None = None) -> Location:
-    """Read ``scheme://host:port,host:port/path?option=value``; raises ``Invalid``."""
+    """Parse ``scheme://host:port,host:port/path?option=value``, or raise ``Invalid``."""
     found = _URL.fullmatch(url)
     if found is None:
-        raise Invalid("url: write a registry as in consul://127.0.0.1:8500", field="url")
+        raise Invalid(
+            "The registry URL is malformed. Use a URL such as consul://127.0.0.1:8500.", field="url"
+        )
     if "@" in url.partition("?")[0]:
-        raise Invalid("url: 'ps' would show its credentials: use a token file", field="url")
+        raise Invalid(
+            "Credentials in the URL would be visible in 'ps'. Use a token file instead.",
+            field="url",
+        )
     backend_type, hosts, path, query = found.groups()
     if backend_type not in BACKENDS:
-        raise Invalid(f"scheme: {none_of(backend_type, BACKENDS)}", field="scheme")
+        raise Invalid(f"Unknown URL scheme: {none_of(backend_type, BACKENDS)}", field="scheme")
     port, own_options = BACKENDS[backend_type]
     options = dict(parse_qsl(query, keep_blank_values=True))
     options |= {key: file for key, file in (("token-file", token_file), ("ca", ca)) if file}
     for key, value in options.items():
         if key not in (known := ("name", "token-file", *own_options)):
-            raise Invalid(f"options of {backend_type}: {none_of(key, known)}", field=key)
+            raise Invalid(f"Unknown {backend_type} option: {none_of(key, known)}", field=key)
         if key in ("tls", "insecure") and value not in ("true", "false"):
-            raise Invalid(f"{key}: write {key}=true or {key}=false", field=key)
+            raise Invalid(f"The option must be {key}=true or {key}=false.", field=key)
         if key == "name" and not _NAME.fullmatch(value):
-            raise Invalid("name: use up to 100 letters, digits, '.', '_', ':', '-'", field=key)
+            raise Invalid(
+                "The name must have 1 to 100 letters, digits, '.', '_', ':' or '-', and "
+                "start with a letter or digit.",
+                field=key,
+            )
     if not hosts and backend_type not in ("kubernetes", "waypost"):
         hosts = "127.0.0.1"
     addresses = tuple(_address(each, port) for each in hosts.split(",")) if hosts else ()
@@ -132,8 +147,8 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
     is_local = all(is_loopback(split_host_port(each)[0]) for each in addresses)
     if is_in_clear and not is_local and options.get("insecure") != "true":
         raise Invalid(
-            f"token-file: it would go to {hosts} in clear: name a CA, or add ?tls=true to the URL, "
-            "or ?insecure=true if you trust the network",
+            f"The token would be sent to {hosts} in plaintext. Provide a CA or add ?tls=true to "
+            "the URL. If you trust the network, add ?insecure=true instead.",
             field="token-file",
         )
     return location
@@ -144,5 +159,5 @@ def _address(text: str, usual_port: int) -> str:
         return join_host_port(*parse_host_port(text, usual_port))
     except ValueError:
         raise Invalid(
-            "url: write each server as host:port, with a port up to 65535", field="url"
+            "Each server in the URL must be host:port, with a port of at most 65535.", field="url"
         ) from None

@@ -1,6 +1,6 @@
-"""Runs a sync: follows both sides, and carries out the steps of each direction.
+"""The main loop of a sync, which watches both registries and applies the steps for each direction.
 
-Nothing is written while either side is away, so the other one keeps the last known state.
+Nothing is written while either registry is unreachable, so the other keeps its last known state.
 """
 
 import asyncio
@@ -22,13 +22,20 @@ from waypost.model import NACOS_NAME_KEY, ServiceName, dotted_name
 log = logging.getLogger("waypost.sync")
 
 RECONNECT_S: Final = 0.5
+"""Initial delay before a reconnect or a write retry. It is short because most failures are brief.
+"""
 RECONNECT_S_MAX: Final = 5.0
+"""Maximum reconnect delay, so that syncing resumes soon after a long outage."""
 GATHER_S: Final = 0.02
-"""Changes that follow each other within this time are compared together."""
+"""Delay before comparing, so that changes in quick succession are handled as one batch."""
 TICK_S: Final = 0.5
+"""How often pending retries and delayed deletions are checked. It is a fraction of their delays."""
 PROGRESS_S: Final = 5.0
+"""Interval between progress messages, so that a long copy is visible without flooding the log."""
 WARNING_CHARS_MAX: Final = 600
+"""Maximum length of a warning, which may quote arbitrary data from a registry."""
 STEPS_PER_WRITE: Final = 2_000
+"""Steps per call to ``Backend.write``. Progress is recorded and reported between calls."""
 _T = TypeVar("_T")
 
 
@@ -42,23 +49,24 @@ class Sync:
         hold_s: float,
         services: Sequence[str] = (),
     ) -> None:
-        """``services`` are patterns with ``*``; with any, other services are left as they are."""
-        _require_two(source, target)
+        """Set up a sync. If ``services`` has glob patterns, only matching services are synced."""
+        _require_distinct(source, target)
         self._backends = (source, target)
         self._directions = [(source, target), (target, source)][: 1 + both_ways]
         self._hold_s = hold_s
         self._patterns = [pattern.lower() for pattern in services]
         self._matches: dict[ServiceName, list[str]] = {}
-        """The patterns that have chosen each service, which stays chosen without instances."""
+        """The patterns that matched each service. A service stays selected when it becomes empty.
+        """
         self._warnings: dict[tuple[str, Backend], str] = {}
         self._writes: dict[Backend, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
-        """Is told all that is wrong, whenever that changes."""
+        """Called with all current warnings whenever they change."""
         self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
-        """Is told when a direction has copied what it found at the start."""
+        """Called with the source and target when a direction has finished its initial copy."""
 
     async def run(self) -> None:
-        """Keep the copies up to date until this is cancelled."""
+        """Keep the copies up to date until the task is canceled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 for source, target in self._directions:
@@ -69,7 +77,7 @@ class Sync:
             raise errors.exceptions[0] from None
 
     async def differences(self) -> list[tuple[Backend, SyncStep]]:
-        """What ``run`` would do now, and to which side."""
+        """Return the steps that ``run`` would perform now, each with its target backend."""
         found: list[tuple[Backend, SyncStep]] = []
         async with connected(self._backends[0]), connected(self._backends[1]):
             for source, target in self._directions:
@@ -83,7 +91,7 @@ class Sync:
         return found
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
-        """Remove what ``run`` has written.  The side that it came from need not exist any more."""
+        """Remove the copies that ``run`` wrote. The source registry does not have to exist."""
         done: list[tuple[Backend, SyncStep]] = []
         for source, target in self._directions:
             if not source.is_named:
@@ -109,7 +117,7 @@ class Sync:
         return [name for name in names if not self._patterns or self._is_chosen(name)]
 
     def _is_chosen(self, name: ServiceName) -> bool:
-        """By its name here, or by the one in Nacos and Dubbo, which has become a hash here."""
+        """Return True if a pattern matches the service name or its Nacos or Dubbo name."""
         if name not in self._matches:
             entries = (
                 e for backend in self._backends for e in backend.services.get(name, {}).values()
@@ -123,12 +131,12 @@ class Sync:
     def _warn_of_unused_patterns(self) -> None:
         self._chosen(name for backend in self._backends for name in backend.services)
         for pattern in sorted(set(self._patterns).difference(*self._matches.values())):
-            log.warning("--service %s matches no service on either side", pattern)
+            log.warning("The pattern --service %s matches no service in either registry.", pattern)
 
     async def _follow(self, backend: Backend) -> None:
         def note_return(_: object) -> None:
             if backend.is_current and ("away", backend) in self._warnings:
-                log.info("%s is back", backend.name)
+                log.info("Reconnected to %s.", backend.name)
                 self._warn("away", backend, "")
 
         backend.listeners.append(note_return)
@@ -136,15 +144,17 @@ class Sync:
         while True:
             try:
                 await _in_own_task(backend.follow())
-            except Exception as error:  # each library has errors of its own
-                log.debug("%s failed", backend.name, exc_info=True)
+            except Exception as error:  # Each client library raises its own exception types.
+                log.debug("The connection to %s failed.", backend.name, exc_info=True)
                 self._warn(
-                    "away", backend, f"{_failure(backend, error)}; all copies stay as they are"
+                    "away",
+                    backend,
+                    f"{str(_failure(backend, error)).rstrip('. ')}. All copies are left unchanged.",
                 )
             pause_s = RECONNECT_S if backend.is_current else min(1.3 * pause_s, RECONNECT_S_MAX)
             backend.is_current = False
             backend.attempts += 1
-            if write := self._writes.pop(backend, None):  # it would wait on the dead connection
+            if write := self._writes.pop(backend, None):  # Abort the write on the dead connection.
                 write.reschedule(0)
             await asyncio.sleep(pause_s)
 
@@ -172,14 +182,15 @@ class Sync:
             target.copies_from = source.name
             if not (source.is_current and target.is_current):
                 continue
-            _require_two(source, target)
+            _require_distinct(source, target)
             if attempts != (source.attempts, target.attempts):
                 reconciler.note_outage(of_source=attempts[0] != source.attempts)
                 attempts = source.attempts, target.attempts
                 changed.update(source.services, target.services)
             comparing = reconciler.steps_by_service(self._chosen(changed), time.monotonic())
             changed.clear()
-            # Comparing a large registry takes seconds, in which connections would time out.
+            # Yield to the event loop, because comparing a large registry takes seconds and
+            # connections would time out.
             found = dict([each async for each in cooperatively(comparing) if each])
             if attempts != (source.attempts, target.attempts):
                 note(found)
@@ -188,8 +199,8 @@ class Sync:
             try:
                 steps += await self._write(reconciler, steps, target)
             except Exception as error:
-                log.debug("a write to %s failed", target.name, exc_info=True)
-                self._warn("write", target, f"a write failed: {_failure(target, error)}")
+                log.debug("A write to %s failed.", target.name, exc_info=True)
+                self._warn("write", target, f"A write failed. {_failure(target, error)}")
                 await asyncio.sleep(RECONNECT_S)
                 note(found)
                 continue
@@ -206,7 +217,7 @@ class Sync:
                 if source is self._backends[0]:
                     self._warn_of_unused_patterns()
                 _warn_of_other_names(source, target)
-                log.info("%s now follows %s", target.name, source.name)
+                log.info("Registry %s is now in sync with %s.", target.name, source.name)
                 self.on_ready(source, target)
 
     async def _write(
@@ -214,7 +225,7 @@ class Sync:
     ) -> list[SyncStep]:
         try:
             async with asyncio.timeout(None) as self._writes[target]:
-                return await _in_own_task(_carry_out(reconciler, steps, target))
+                return await _in_own_task(_apply_steps(reconciler, steps, target))
         finally:
             self._writes.pop(target, None)
 
@@ -224,25 +235,25 @@ class Sync:
         of_held = of_skipped = ""
         if held:
             of_held = (
-                f"{held[0].why}: the removal of {len(held)} copies from {target.name} is held back "
-                f"for {self._hold_s:g} s"
+                f"The removal of {len(held)} copies from {target.name} is held back for "
+                f"{self._hold_s:g} s because {held[0].why}."
             )
         if skipped:
             first = skipped[0].entry.instance
             of_skipped = (
-                f"{len(skipped)} instances cannot be written to {target.name}, such as "
-                f"{first.id} of {first.service}: {skipped[0].why}"
+                f"Cannot write {len(skipped)} instances to {target.name}, such as {first.id} of "
+                f"{first.service}: {skipped[0].why}"
             )
         self._warn("hold", target, of_held)
         self._warn("skip", target, of_skipped)
 
     def _warn_of_unreadable(self, backend: Backend) -> None:
         what, why = next(iter(backend.unreadable.items()), ("", ""))
-        text = f"{backend.name} has entries that are left out, such as {what}: {why}"
+        text = f"Skipping unreadable entries in {backend.name}, such as {what}: {why}"
         self._warn("unreadable", backend, why and text)
 
     def _warn(self, topic: str, backend: Backend, text: str) -> None:
-        """Say what is wrong, once; an empty text says that it is over."""
+        """Set the warning for a topic and log it if it has changed. An empty text clears it."""
         before, text = self._warnings.pop((topic, backend), ""), text[:WARNING_CHARS_MAX]
         if text:
             self._warnings[topic, backend] = text
@@ -252,15 +263,15 @@ class Sync:
             self.on_warnings(sorted(self._warnings.values()))
 
 
-async def _carry_out(
+async def _apply_steps(
     reconciler: Reconciler, steps: list[SyncStep], target: Backend
 ) -> list[SyncStep]:
-    """Write, and return what was refused."""
+    """Write the steps to the target, and return a ``skip`` step for each rejected write."""
     puts = [step for step in steps if step.copy]
     removals = [step for step in steps if step.action == "remove"]
     refused: list[SyncStep] = []
     done, reported_s = Counter[str](), time.monotonic()
-    for group in (puts, removals):  # in this order, a service is never empty in between
+    for group in (puts, removals):  # Add first, so that a service is never briefly empty.
         for start in range(0, len(group), STEPS_PER_WRITE):
             batch = group[start : start + STEPS_PER_WRITE]
             refusals = await target.write(batch)
@@ -274,23 +285,31 @@ async def _carry_out(
                     log.debug("%s: %s", target.name, step)
             if now_s - reported_s > PROGRESS_S:
                 reported_s = now_s
-                log.info("%s: %d of %d written", target.name, done.total(), len(puts + removals))
+                log.info(
+                    "Syncing to %s: %d of %d changes written.",
+                    target.name,
+                    done.total(),
+                    len(puts + removals),
+                )
     if done:
         counts = done["add"], done["update"], done["remove"]
-        log.info("%s: %d added, %d updated, %d removed", target.name, *counts)
+        log.info("Synced to %s: %d added, %d updated, %d removed.", target.name, *counts)
     return refused
 
 
 @asynccontextmanager
 async def connected(backend: Backend) -> AsyncGenerator[None]:
-    """Follow a side within the block, which begins once it is read.  Each server gets one try."""
+    """Keep a backend connected for the duration of the block.
+
+    The block starts after the initial read. Each server is tried once before an error is raised.
+    """
     settled = asyncio.Event()
 
     async def follow() -> WaypostError:
         while True:
             try:
                 await _in_own_task(backend.follow())
-            except Exception as error:  # noqa: BLE001 - each library has errors of its own
+            except Exception as error:  # noqa: BLE001 - each library has its own exceptions
                 backend.attempts += 1
                 if backend.attempts >= len(backend.location.addresses):
                     settled.set()
@@ -309,38 +328,45 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
 
 
 async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
-    """Await work that may fail within a ``TaskGroup``, for a caller that goes on afterwards.
+    """Await ``work`` in a separate task, to isolate the caller from a ``TaskGroup`` failure.
 
-    In Python 3.11.2, such a failure leaves its task marked as being cancelled, and the next
-    ``asyncio.timeout`` that expires there raises ``CancelledError``.
+    In Python 3.11.2, such a failure leaves the task marked as canceling, and its next expired
+    ``asyncio.timeout`` raises ``CancelledError``.
     """
     try:
         return await asyncio.create_task(work)
     except Exception as error:
-        # A TaskGroup that fails while it is being cancelled raises only its own errors. The
-        # callers retry after an error, so they would never stop.
-        if (principal := asyncio.current_task()) and principal.cancelling():
+        # A TaskGroup that fails during cancellation raises only its own errors. Callers retry after
+        # an error, so they would never stop unless the cancellation is restored.
+        if (task := asyncio.current_task()) and task.cancelling():
             raise asyncio.CancelledError from error
         raise
 
 
 def _warn_of_other_names(source: Backend, target: Backend) -> None:
-    """After an edit of its URL, a registry may have another name, and nobody owns its copies."""
+    """Warn about copies that may be orphaned because a URL change has renamed the source."""
     names = {entry.source for each in target.services.values() for entry in each.values()}
     for name in sorted(names - {source.name}):
         if name.startswith(f"{source.backend_type}-"):
-            text = "%s has copies from %s, too: if that is %s, add ?name=%s to its URL"
+            text = (
+                "Registry %s also has copies from %s. If that is the same registry as %s, "
+                "add ?name=%s to its URL."
+            )
             log.warning(text, target.name, name, source.name, name)
 
 
-def _require_two(source: Backend, target: Backend) -> None:
+def _require_distinct(source: Backend, target: Backend) -> None:
     if source.name == target.name:
-        raise Invalid(f"to: both sides are {source.name}: name two different registries")
+        raise Invalid(
+            f"The source and the target are both {source.name}. Specify two different registries."
+        )
 
 
 def _failure(backend: Backend, error: BaseException) -> WaypostError:
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseException", error.exceptions[0])  # pyright: ignore[reportUnknownMemberType]
     if isinstance(error, Unauthenticated):
-        return Unauthenticated(f"{backend.name} refuses this sync: {error}")
-    return Unavailable(f"{backend.name} is unavailable: {str(error) or type(error).__name__}")
+        return Unauthenticated(f"Registry {backend.name} denied access: {error}")
+    return Unavailable(
+        f"Registry {backend.name} is unavailable: {str(error) or type(error).__name__}"
+    )

@@ -1,9 +1,9 @@
-"""Sends an HTTP server many GET requests without waiting for each answer.
+"""HTTP/1.1 pipelining, which sends many GET requests without waiting for each response.
 
-A Consul with a thousand services gets a thousand questions after each change.  With httpx each
-takes a millisecond of processor time, and no maintained client library sends requests ahead.
+Syncing a Consul with a thousand services takes a thousand requests after each change. With httpx,
+each would cost a millisecond of CPU time, and no maintained client library supports pipelining.
 
-Source: RFC 9112, 9.3.2.
+Source: RFC 9112, section 9.3.2.
 """
 
 import asyncio
@@ -20,21 +20,24 @@ from waypost._server.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 
 AHEAD_MAX: Final = 100
-"""For one connection.  Some proxies close it after as many."""
+"""Maximum requests per connection. Some proxies close a connection after 100 requests."""
 _READ_BYTES: Final = 1 << 20
+"""Size of the read buffer. It is large so that one read can return many responses."""
 _FEW_BYTES: Final = 16_384
+"""A read smaller than this means that responses arrive slowly, so reading pauses to batch them."""
 _GATHER_S: Final = 0.02
+"""Length of that pause. It collects many responses but is short compared with a poll."""
 
 
 class PipelinedResponse(msgspec.Struct):
     status: int = 0
     headers: dict[bytes, bytes] = {}
-    """By their names in lower case."""
+    """The header values by lowercase name."""
     body: bytearray = msgspec.field(default_factory=bytearray)
 
 
 class _ResponseReader:
-    """The parser calls the methods that begin with ``on``."""
+    """Splits a byte stream into responses. httptools calls the ``on_*`` methods."""
 
     def __init__(self) -> None:
         self._parser = httptools.HttpResponseParser(self)
@@ -64,7 +67,10 @@ async def get_each(
     paths: Sequence[str],
     take: Callable[[int, PipelinedResponse], None],
 ) -> None:
-    """Give ``take`` each answer with the number of its path.  Paths are escaped and relative."""
+    """GET each path, and call ``take`` with the path's index and the response.
+
+    The paths must already be escaped and be relative to ``base``.
+    """
     fields = {"Host": base.netloc.decode(), **headers}
     ending = "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
     root, has_tls, done = base.raw_path.decode(), base.scheme == "https", 0
@@ -90,18 +96,18 @@ async def get_each(
         finally:
             writer.transport.abort()
         if done == first:
-            raise Unavailable("it closes connections without an answer")
+            raise Unavailable("The server closed the connection without a response.")
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
-    with suppress(ConnectionResetError):  # it has closed with requests that it had not read
+    with suppress(ConnectionResetError):  # The server closed with unread requests.
         async with asyncio.timeout(TIMEOUT_S):
             return await reader.read(_READ_BYTES)
     return b""
 
 
 async def _let_responses_gather(writer: asyncio.StreamWriter) -> None:
-    """Waking up for each short answer would cost more than reading it."""
+    """Pause reading briefly, because a wakeup per small response costs more than parsing it."""
     transport = cast("asyncio.Transport", writer.transport)
     transport.pause_reading()
     await asyncio.sleep(_GATHER_S)

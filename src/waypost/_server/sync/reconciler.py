@@ -1,8 +1,12 @@
-"""What to write so that one registry has a copy of each instance of another.
+"""Computes the writes that give the target registry a copy of each instance in the source.
 
-It compares states and keeps no queue of events, so a change that it missed does no harm.  Always
-true: it changes only copies that came from its own source, and nothing goes to a registry that it
-has come through.  It has no clock and no I/O.
+The reconciler compares states instead of queuing events, so a missed change does no harm. It has no
+clock and does no I/O.
+
+Invariants:
+
+- It only modifies copies that came from its own source.
+- It never copies an entry to a registry that the entry has already passed through.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,36 +27,40 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 
 RETRY_S: Final = 10.0
-"""After how long a write that was refused is tried again."""
+"""Delay before retrying a rejected write. It is long because most rejections are permanent."""
 _FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
 
 
 class BackendView(Protocol):
-    """A registry as it was last seen."""
+    """The last known state of a registry."""
 
     name: str
     backend_type: str
     services: Services
     lag_s: float
-    """How long a write may take to show in ``services``."""
+    """The maximum time for a write to become visible in ``services``, in seconds."""
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """What would be read back if this were written.
+        """Return the entry that the registry would return after ``copy`` is written.
 
-        None if the registry shows this health by absence.  Raises ``Invalid`` if it cannot hold it.
+        Returns:
+            The entry, or None if the registry omits instances with this health status.
+
+        Raises:
+            Invalid: The registry cannot store the copy.
         """
         ...
 
 
 class SyncStep(msgspec.Struct, frozen=True, gc=False):
-    """One difference between the two registries."""
+    """A difference between the two registries and the action to take."""
 
     action: Literal["add", "update", "remove", "hold", "skip"]
     entry: BackendEntry
-    """As the target has it, or will have it."""
+    """The entry as it is, or will be, stored in the target."""
     why: str
     copy: BackendEntry | None = None
-    """What to write, for ``add`` and ``update``."""
+    """The copy to write, for the ``add`` and ``update`` actions."""
 
     def __str__(self) -> str:
         instance = self.entry.instance
@@ -60,7 +68,7 @@ class SyncStep(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Prepared(msgspec.Struct, frozen=True, gc=False):
-    """What follows from an entry of the source alone; it is kept until that changes."""
+    """The translation of a source entry for the target, cached until the entry changes."""
 
     original: BackendEntry
     copy: BackendEntry
@@ -69,7 +77,7 @@ class _Prepared(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Written(msgspec.Struct, frozen=True, gc=False):
-    """A write that the target does not show yet, or has refused."""
+    """A write that the target has rejected or that is not visible there yet."""
 
     entry: BackendEntry | None
     until_s: float
@@ -77,26 +85,29 @@ class _Written(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Gone(msgspec.Struct, gc=False):
-    """A copy that is kept although its original has disappeared."""
+    """The removal timer of a copy whose original has disappeared."""
 
     since_s: float
     wait_s: float
 
 
 class _ServiceState(msgspec.Struct):
-    """What a reconciler remembers of a service; all by key."""
+    """The reconciler's state for one service. All dictionaries are indexed by entry key."""
 
     prepared: dict[str, _Prepared] = {}
     written: dict[str, _Written] = {}
     gone: dict[str, _Gone] = {}
     copies: Entries = {}
-    """The entries of the target that came from the source."""
+    """The target's entries that were copied from the source."""
     others: Entries = {}
-    """Its other entries."""
+    """The target's remaining entries."""
     others_before: int | None = None
-    """The fewest that it has had since the source last grew.  Any more may have moved over."""
+    """The smallest size of ``others`` since the source last grew.
+
+    Entries beyond this count may have migrated from the source.
+    """
     prepared_before: int = 0
-    """How many entries the source had when it last grew."""
+    """The number of source entries when the source last grew."""
 
     @property
     def arrivals(self) -> int:
@@ -104,36 +115,38 @@ class _ServiceState(msgspec.Struct):
 
 
 class Reconciler:
-    """One direction of a sync."""
+    """Computes the steps for one direction of a sync."""
 
     def __init__(self, source: BackendView, target: BackendView, hold_s: float) -> None:
         self._source, self._target, self._hold_s = source, target, hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings: dict[ServiceName, str] = {}
-        """They are kept while a service has no instances, because its consumers stay."""
+        """The target's spelling of each service name. It outlives the instances, as consumers do.
+        """
         self._waiting: set[ServiceName] = set()
         self._outdated: set[ServiceName] = set()
-        """The services in which an update has just been refused."""
+        """The services with a newly rejected update, which must be compared again."""
         self._disappearances = Disappearances()
         self._is_first, self._source_was_away = True, False
 
     @property
     def is_waiting(self) -> bool:
-        """Whether time alone may lead to further steps."""
+        """Whether a retry, a write confirmation or a delayed deletion is pending."""
         return bool(self._waiting)
 
     def steps(
         self, changed: Iterable[ServiceName], now_s: float
     ) -> dict[ServiceName, list[SyncStep]]:
-        """Compare the services that have changed on either side; the first call names all."""
+        """Return the steps for the changed services. The first call must list all services."""
         return dict(filter(None, self.steps_by_service(changed, now_s)))
 
     def steps_by_service(
         self, changed: Iterable[ServiceName], now_s: float
     ) -> Iterator[tuple[ServiceName, list[SyncStep]] | None]:
-        """The same for a caller that pauses in between.  None follows each service that was read.
+        """Yield the steps for each changed service, so that the caller can pause in between.
 
-        All are read before any is compared, because a deletion depends on how many others went.
+        All services are read before any is compared, because a deletion depends on how many other
+        instances have disappeared. None is yielded after each service is read.
         """
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
         names, self._outdated = names | self._outdated, set()
@@ -141,7 +154,7 @@ class Reconciler:
             self._read(name, now_s)
             yield None
         wait_s = self._wait_of_deletions(now_s)
-        if wait_s > DOUBT_S:  # those that were in doubt belong to this disappearance
+        if wait_s > DOUBT_S:  # Deletions that are already delayed are part of the same event.
             for name in self._waiting:
                 for gone in self._services[name].gone.values():
                     if gone.wait_s < wait_s:
@@ -160,7 +173,7 @@ class Reconciler:
             yield name, steps
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
-        """Note the target's answer, so that the step is not repeated at once."""
+        """Record the result of a write, so that the step is not repeated immediately."""
         name = step.entry.instance.service
         until_s = now_s + (RETRY_S if refusal else self._target.lag_s)
         written = _Written(step.entry if step.copy else None, until_s, refusal)
@@ -170,7 +183,7 @@ class Reconciler:
             self._outdated.add(name)
 
     def note_outage(self, *, of_source: bool) -> None:
-        """A side was away and may have lost data, so what is missing now has not moved."""
+        """Reset the state after an outage, so that lost data is not mistaken for a migration."""
         self._source_was_away = of_source
         for service in self._services.values():
             service.written.clear()
@@ -213,9 +226,11 @@ class Reconciler:
                 service.copies[key] = written.entry
 
     def _spelling(self, name: ServiceName, service: _ServiceState) -> str:
-        """Where the target's consumers look: ``orderService`` and ``orderservice`` are two folders.
+        """Return the spelling of the service name that the target's consumers look up.
 
-        Its own providers show that.  Once they have moved, the copies do.
+        Some registries treat ``orderService`` and ``orderservice`` as different paths. The spelling
+        is taken from the target's own providers or, once those have migrated, from the existing
+        copies.
         """
         known = self._spellings.get(name, "")
         own = {entry.spelling for entry in service.others.values() if not entry.source}
@@ -232,14 +247,14 @@ class Reconciler:
                     f"{backend_type}-"
                 ):
                     raise Invalid(
-                        f"it came from {name}, which may be this registry at another address: "
-                        f"if it is, add ?name={name} to its URL"
+                        f"The instance came from {name}, which may be this registry at another "
+                        f"address. If so, add ?name={name} to the registry's URL."
                     )
             stored = self._target.stored(copy)
             if stored is not None and stored.instance.service != copy.instance.service:
-                raise Invalid(f"{backend_type} cannot hold the name of its service")
-            if stored is not None and stored.path != copy.path:  # it would pass for an original
-                raise Invalid(f"{backend_type} cannot hold its meta")
+                raise Invalid(f"The {backend_type} backend cannot store this service name.")
+            if stored is not None and stored.path != copy.path:  # It would look like an original.
+                raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
         except UNREADABLE as error:
             return _Prepared(entry, copy, None, str(error))
         return _Prepared(entry, copy, stored)
@@ -247,7 +262,8 @@ class Reconciler:
     def _wait_of_deletions(self, now_s: float) -> float:
         services, counts = self._services.values(), self._disappearances
         moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
-        if self._is_first:  # the copies tell what the source had when a sync last saw it
+        # Existing copies show how many instances the source had at the last sync.
+        if self._is_first:
             self._is_first = False
             counts.note(sum(len(each.copies) for each in services), moved, now_s)
         counts.note(sum(len(each.prepared) for each in services), moved, now_s)
@@ -264,29 +280,31 @@ class Reconciler:
         for key, (stored, copy) in wanted.items():
             present = service.copies.get(key)
             if present is None:
-                yield SyncStep("add", stored, f"only {source} has it", copy)
+                yield SyncStep("add", stored, f"it exists only in {source}", copy)
             elif present != stored:
                 yield SyncStep("update", stored, _what_differs(present, stored), copy)
         before, service.gone = service.gone, {}
         unwanted = sorted(service.copies.keys() - wanted.keys())
         ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
         if service.arrivals >= len(unwanted):
-            wait_s = 0.0  # the service has moved, and its old addresses will soon be dead
+            wait_s = 0.0  # The service has migrated, so its old addresses will soon be dead.
         for key in unwanted:
             entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
             if entry.instance.id in ids:
-                yield SyncStep("remove", entry, f"it has changed in {source}, or is not healthy")
+                yield SyncStep("remove", entry, f"it changed in {source} or is unhealthy")
             elif gone.since_s + gone.wait_s <= now_s:
-                yield SyncStep("remove", entry, f"{source} no longer has it")
+                yield SyncStep("remove", entry, f"it no longer exists in {source}")
             else:
                 service.gone[key] = gone
                 if gone.wait_s == self._hold_s:
-                    yield SyncStep("hold", entry, f"most instances of {source} disappeared at once")
+                    yield SyncStep(
+                        "hold", entry, f"most instances in {source} disappeared suddenly"
+                    )
 
 
 def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:
-    """The copies that the target should have, by key: as read back, and as written."""
-    # Where syncs form a ring, an instance arrives by two paths.  The shorter one wins.
+    """Return the copies that the target should have, as (read back, written) pairs by key."""
+    # If syncs form a ring, an instance arrives by two paths. The shorter path wins.
     rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
     for entry in service.others.values() if service.prepared else ():
         if path := entry.path:
@@ -301,7 +319,7 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
             paths = rivals.get((path[0], address_of(copy.instance)))
             if paths and min(paths) < (len(path), path):
                 continue
-        # A registry without ids has one place for all instances with the same address.
+        # A registry without ids stores only one instance per address.
         if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
             wanted[stored.key] = stored, copy
     return wanted
@@ -316,7 +334,7 @@ def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
     if written and written.refusal and written.entry in (None, step.copy and step.entry):
         present = service.copies.get(step.entry.key)
         if written.entry and present and _called_at(present) not in ("", _called_at(step.entry)):
-            return SyncStep("remove", present, f"it cannot be updated: {written.refusal}")
+            return SyncStep("remove", present, f"the update was rejected: {written.refusal}")
         return SyncStep("skip", step.entry, written.refusal)
     return step
 

@@ -105,7 +105,7 @@ def test_restarts_of_a_sync_do_not_use_up_the_connections_that_consul_allows(
             old.register(Provider(f"s{number}", 1000 + number))
         for port in range(81, 85):
             with sync_of(old, new) as sync:
-                eventually(lambda: "now follows" in sync.log(), sync.log)
+                eventually(lambda: "is now in sync with" in sync.log(), sync.log)
                 old.register(Provider("s0", port))
                 eventually(lambda port=port: port in new.resolve("s0"), sync.log)
                 assert "unavailable" not in sync.whole_log()

@@ -1,1 +1,1 @@
-"""One module for each kind of registry, named after the scheme of its URL."""
+"""Sync backends, with one module per type of registry, named after its URL scheme."""

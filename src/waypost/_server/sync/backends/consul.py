@@ -1,8 +1,9 @@
-"""A Consul, by blocking queries.  Copies are external services on the node ``waypost-sync``.
+"""The Consul backend. Copies are registered as external services on the node ``waypost-sync``.
 
-Consul has no watch of all instances.  Four blocking queries tell that anything has changed, and
-then each service is asked for its index.  Blocking on each service would not work: an address may
-have 200 connections, and those of a sync that has ended count until their wait is over.
+Consul cannot watch all instances with one query. Four blocking queries detect that something has
+changed, and the backend then compares the index of each service. A blocking query per service would
+not work, because Consul allows only 200 connections per address, and the queries of a stopped sync
+count toward that limit until they time out.
 
 Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
 """
@@ -25,18 +26,21 @@ from waypost.model import NO_PORT, Health
 
 NODE: Final = "waypost-sync"
 WAIT_S: Final = 20
-"""Short, because it is how a Consul that has fallen silent is noticed."""
+"""Wait time of a blocking query. It is short so that an unresponsive Consul is detected quickly."""
 PAUSE_S: Final = 0.25
+"""Pause between blocking queries, which limits the request rate when Consul changes constantly."""
 _INDEX: Final = "X-Consul-Index"
 _SERVICES: Final = "catalog/services"
 _TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
 _NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
 _NO_TAG: Final = {"tag": f"{NODE}:none"}
-"""These match nothing, so an answer has only its index.  Consul applies a tag before it looks up
-nodes and checks, which saves it most of the work."""
+"""This filter and ``_NO_NODE`` match nothing, so the response contains only an index.
+
+Consul applies a tag filter before it looks up nodes and checks, which makes the query cheap.
+"""
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
-_ODD_NAME: Final = "the name of its service cannot be part of a URL's path"
+_ODD_NAME: Final = "The service name cannot be used in a URL path."
 _NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
 
 
@@ -85,11 +89,11 @@ _decode_names = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class _Known(msgspec.Struct, frozen=True):
-    """A service as it was last read."""
+    """The index and entries of a service at the last read."""
 
     index: str = ""
     entries: dict[int, BackendEntry] = {}
-    """By the hash of their JSON: after one change, the other rows need not be decoded again."""
+    """The entries by the hash of their JSON, so that unchanged rows are not decoded again."""
 
 
 class ConsulBackend(HttpBackend):
@@ -103,7 +107,7 @@ class ConsulBackend(HttpBackend):
     async def watch(self) -> None:
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
-        self.headers["Accept-Encoding"] = "identity"  # compressing takes Consul longer than sending
+        self.headers["Accept-Encoding"] = "identity"  # Compressing is slower than sending.
         await self._require_read_access()
         self._known, has_changed = {}, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
@@ -116,12 +120,12 @@ class ConsulBackend(HttpBackend):
                 await has_changed.wait()
 
     async def _require_read_access(self) -> None:
-        """Consul refuses no list.  It leaves out what is not allowed, and then looks empty."""
+        """Raise ``Unauthenticated`` if ACLs hide the catalog, which Consul reports as empty."""
         _, nodes = await self._get("catalog/nodes", {})
-        if not _decode_rows(nodes):  # it always has those of its servers
+        if not _decode_rows(nodes):  # The catalog always contains the server nodes.
             raise Unauthenticated(
-                "it shows no node, and so no instance: name a token file, with an ACL token that "
-                "may read services and nodes"
+                "Consul lists no nodes, so no instances are visible. Provide a token file with "
+                "an ACL token that can read services and nodes."
             )
 
     async def _block_on(self, path: str, query: dict[str, str], has_changed: asyncio.Event) -> None:
@@ -158,7 +162,7 @@ class ConsulBackend(HttpBackend):
             self.show(old, new)
 
     def _names(self) -> set[str]:
-        # Consul lists each spelling of a name, and answers for all of them together.
+        # Consul lists every capitalization of a name, but a query for one returns them all.
         names = {
             name.lower(): name for name in sorted(_decode_names(self._responses[_SERVICES][1]))
         }
@@ -170,7 +174,7 @@ class ConsulBackend(HttpBackend):
     async def _get_services(
         self, names: list[str], query: dict[str, str], take: Callable[[str, str, bytearray], None]
     ) -> None:
-        """Give ``take`` the name, the index and the body of each."""
+        """Fetch the services, and call ``take`` with the name, index and response body of each."""
 
         def take_response(number: int, response: PipelinedResponse) -> None:
             if response.status != 200:
@@ -192,23 +196,25 @@ class ConsulBackend(HttpBackend):
                 continue
             with self.reading(name):
                 row = _decode_row(text)
-                if row.service.kind in ("", "typical"):  # proxies are of no use outside the mesh
+                if row.service.kind in ("", "typical"):  # Proxies only work inside the mesh.
                     entries[key] = _entry_of(row)
         return entries
 
     async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
         response = await self.request("GET", f"/v1/{path}", params=self._scope | query)
         if _INDEX not in response.headers:
-            raise Unavailable("it does not answer like a Consul: check the address")
+            raise Unavailable("The server does not appear to be Consul. Check the address.")
         denies = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
         if denies and "X-Consul-Token" not in self.headers and response.content.strip() == b"{}":
-            # Consul 1.14 does not refuse such a request, but lists no service.
-            raise Unauthenticated("it shows nothing without an ACL token: name a token file")
+            # Consul 1.14 returns an empty service list instead of rejecting the request.
+            raise Unauthenticated(
+                "Consul lists no services without an ACL token. Provide a token file."
+            )
         return response.headers[_INDEX], response.content
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
         if copy.instance.service == "consul":
-            raise Invalid("Consul keeps the name 'consul' for its own servers")
+            raise Invalid("Consul reserves the service name 'consul' for its own servers.")
         if _NOT_IN_PATH.search(copy.instance.service):
             raise Invalid(_ODD_NAME)
         return _entry_of(_Row(_Node(NODE), _service_of(copy), (_check_of(copy),)))
@@ -217,7 +223,7 @@ class ConsulBackend(HttpBackend):
         service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))
         body: dict[str, object] = {
             "Node": NODE,
-            "Address": "127.0.0.1",  # a node needs one, and each service has its own
+            "Address": "127.0.0.1",  # Required but unused, since each service has an address.
             "Service": msgspec.to_builtins(service),
             "Check": check | {"Name": f"Health in {copy.path[0]}", "ServiceID": service.id},
         }
@@ -243,7 +249,7 @@ def _entry_of(row: _Row) -> BackendEntry:
         meta,
     )
     weight, locality = instance.weight, service.locality or node.locality
-    # 1 is also what Consul shows if no weight was given.
+    # Consul also reports a weight of 1 if none was set.
     if (
         service.weights
         and service.weights.passing != _whole(weight)
@@ -272,7 +278,7 @@ def _whole(weight: float | None) -> int:
 
 
 def _id_of(copy: BackendEntry) -> str:
-    """Unique on the node, even though Consul compares ids without regard to case."""
+    """Return a service id that is unique on the node, even though Consul ids ignore case."""
     name = copy.instance.service
     return f"{name if copy.key.islower() else digest(name + copy.key)}~{copy.key}"
 

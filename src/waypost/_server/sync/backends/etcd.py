@@ -1,13 +1,13 @@
-"""An etcd, by one watch of a prefix, in the key layout of gRPC, go-zero or Dynamo.
+"""The etcd backend, which watches one prefix in the key layout of gRPC, go-zero or Dynamo.
 
     grpc      SERVICE/ID                  {"Addr": "host:port", "Metadata": ...}
     go-zero   SERVICE/LEASE               host:port
     dynamo    v1/instances/NAMESPACE/COMPONENT/ENDPOINT/ID
                                           {"transport": {"tcp": "host:port/..."}, ...}
 
-Their clients call every address that they find, so only healthy instances get a key.
+Clients of these frameworks call every listed address, so only healthy instances are written.
 
-Sources: etcd's ``client/v3/naming/endpoints``; go-zero's ``core/discov``; ai-dynamo-runtime 1.6.
+Sources: etcd's ``client/v3/naming/endpoints``, go-zero's ``core/discov`` and ai-dynamo-runtime 1.6.
 """
 
 from contextlib import suppress
@@ -34,8 +34,9 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import Instance
 
 KEYS_PER_PAGE: Final = 2_000
+"""Keys per range request in the initial read, which keeps each response to a moderate size."""
 _DYNAMO: Final = "dynamo"
-"""The key in meta for a worker's record, which has more than its address."""
+"""The metadata key that preserves a Dynamo worker's full record."""
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
@@ -82,7 +83,8 @@ class EtcdBackend(SingleWrites):
 
     async def _watch(self) -> None:
         prefix = self._prefix.encode()
-        start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")  # "0" follows "/"
+        # "0" sorts right after "/".
+        start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")
         known: dict[bytes, list[BackendEntry]] = {}
         self._known = known
         after, revision = start, 0
@@ -121,7 +123,7 @@ class EtcdBackend(SingleWrites):
     async def put(self, copy: BackendEntry) -> None:
         key, value = self._encode(copy)
         if self._known.get((self._prefix + key).encode()) == []:
-            raise Rejected("its key holds something else")
+            raise Rejected("The etcd key already holds a value that is not an instance.")
         await self._change(rpc.put((self._prefix + key).encode(), value))
 
     async def delete(self, entry: BackendEntry) -> None:
@@ -136,7 +138,10 @@ class EtcdBackend(SingleWrites):
 
 def _from_grpc(name: str, last: str, value: bytes) -> Instance:
     if not value.lstrip().startswith(b"{"):
-        raise Invalid("its value is not JSON: for plain addresses, add ?layout=go-zero to the URL")
+        raise Invalid(
+            "The value is not JSON. If the values are plain addresses, add ?layout=go-zero "
+            "to the URL."
+        )
     endpoint = msgspec.json.decode(value, type=_Endpoint)
     meta = endpoint.metadata
     if isinstance(meta, str):
@@ -149,7 +154,7 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
 
 def _to_grpc(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
-    # Metadata is written as a text, because grpc-go needs a value that Go can compare.
+    # Write the metadata as a string, because grpc-go requires a comparable Go value.
     endpoint = _Endpoint(address_of(instance), msgspec.json.encode(flat_meta(instance)).decode())
     return f"{copy.spelling or instance.shown_service}/{instance.id}", msgspec.json.encode(endpoint)
 
@@ -178,7 +183,7 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
     parts = copy.spelling.split("/") if copy.spelling else instance.shown_service.split(".")
     if len(parts) != 3:
-        raise Invalid("Dynamo needs a service that is called NAMESPACE.COMPONENT.ENDPOINT")
+        raise Invalid("Dynamo requires a service name of the form NAMESPACE.COMPONENT.ENDPOINT.")
     meta, path = flat_meta(instance) | {ID_KEY: instance.id}, "/".join(parts)
     number = int(digest(instance.id), 16) >> 1
     record: dict[str, Any] = {

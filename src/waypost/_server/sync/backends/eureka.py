@@ -1,7 +1,7 @@
-"""A Eureka, by polling.  Instances are translated as at the Eureka door.
+"""The Eureka backend, which polls and translates instances in the same way as the Eureka API.
 
-Copies have a lease of a week, so that they outlive the sync.  They are renewed all the same: Eureka
-expects a heartbeat from each instance, and evicts nobody while too many are missing.
+Copies have a one-week lease, so they outlive the sync. They are still renewed regularly, because
+Eureka expects a heartbeat from each instance and stops evicting when too many are missing.
 
 Source: https://github.com/Netflix/eureka/wiki/Eureka-REST-operations
 """
@@ -24,8 +24,9 @@ from waypost.errors import Invalid
 from waypost.model import Record
 
 LEASE_S: Final = 7 * 24 * 3600
+"""Lease of a copy. It is long enough for copies to survive an extended outage of the sync."""
 _NOT_IN_XML_NAME: Final = re.compile(r"^(?=[0-9.-])|[^A-Za-z0-9_.-]")
-"""Keys of metadata become the names of elements for the clients that read XML."""
+"""Characters to replace in metadata keys, which become element names in Eureka's XML format."""
 
 
 class _Application(msgspec.Struct, frozen=True):
@@ -34,7 +35,7 @@ class _Application(msgspec.Struct, frozen=True):
 
 class _Applications(msgspec.Struct, frozen=True):
     application: list[_Application] | _Application = []
-    """Older servers leave out the list around a single element."""
+    """Older servers return a single application without the enclosing list."""
 
 
 class _Response(msgspec.Struct, frozen=True):
@@ -43,7 +44,7 @@ class _Response(msgspec.Struct, frozen=True):
 
 class EurekaBackend(HttpBackend):
     root = "/eureka"
-    lag_s = 35.0  # it answers from a cache that it refreshes every 30 s
+    lag_s = 35.0  # Eureka serves reads from a cache that it refreshes every 30 s.
 
     async def watch(self) -> None:
         if token := self.location.token():
@@ -74,11 +75,11 @@ class EurekaBackend(HttpBackend):
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
         if "/" in app_of(copy.instance.service):
-            raise Invalid("the name of an application cannot have a slash")
+            raise Invalid("A Eureka application name must not contain a slash.")
         return _entry_of(_fields_of(copy))
 
     async def put(self, copy: BackendEntry) -> None:
-        # Eureka keeps whichever registration has the later time.
+        # Eureka keeps the registration with the later timestamp.
         fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
         await self.request("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
 
@@ -101,7 +102,7 @@ def _fields_of(copy: BackendEntry) -> bodies.Fields:
     instance = replace(copy.instance, meta=flat_meta(copy.instance))
     record = Record(instance, copy.health, 0, "", False, "", 0)
     status = bodies.status_of(record, is_resolvable=copy.is_pickable)
-    if status == "OUT_OF_SERVICE":  # a registration can neither set that after UP nor end it
+    if status == "OUT_OF_SERVICE":  # Registering cannot change the status from UP to this, or back.
         status = "DOWN"
     info = bodies.info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)
     metadata = {_NOT_IN_XML_NAME.sub("_", key): text for key, text in sorted(info.metadata.items())}

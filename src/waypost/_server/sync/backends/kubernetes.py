@@ -1,12 +1,12 @@
-"""The EndpointSlices of one namespace of Kubernetes, by lightkube.
+"""The Kubernetes backend, which syncs the EndpointSlices of one namespace using lightkube.
 
-Each copy is a slice of its own, with its meta in an annotation.  Pods reach it through the Service
-of the same name, which the sync neither creates nor changes.
+Each copy is a separate slice, with its metadata in an annotation. Pods reach the copy through the
+Service of the same name, which the sync never creates or modifies.
 
 Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 """
 
-# lightkube does not say what is in labels and annotations.
+# lightkube does not declare the key and value types of labels and annotations.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # pyright: reportUnknownArgumentType=false
 
@@ -40,7 +40,8 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import NO_PORT, Health
 
 LIST_EVERY_S: Final = 120.0
-"""A watch whose connection is dead looks like one without changes."""
+"""How often to list all slices again, because a dead watch is indistinguishable from an idle one.
+"""
 _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
 _API_SERVER: Final = "kubernetes"
@@ -52,9 +53,11 @@ class KubernetesBackend(SingleWrites):
         super().__init__(replace(location, path=location.path or "/default"))
         self._namespace = self.location.path[1:]
         if not _LABEL.fullmatch(self._namespace):
-            raise Invalid("url: its path must be a namespace, as in kubernetes:///default")
+            raise Invalid("The URL path must be a namespace, as in kubernetes:///default.")
         if not location.addresses and location.options.keys() & {"token-file", "ca", "cert"}:
-            raise Invalid("url: credentials need the API server's address: kubernetes://HOST:PORT")
+            raise Invalid(
+                "Credentials require the address of the API server. Use kubernetes://HOST:PORT."
+            )
         self._port_name = location.options.get("port", "")
         self._client: AsyncClient
 
@@ -128,10 +131,10 @@ class KubernetesBackend(SingleWrites):
     def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
         instance = copy.instance
         if instance.service == _API_SERVER or not _LABEL.fullmatch(instance.service):
-            raise Invalid("the name of a Service must be a DNS label other than 'kubernetes'")
+            raise Invalid("A Kubernetes Service name must be a DNS label other than 'kubernetes'.")
         address = ipaddress.ip_address(instance.host)
         if address.is_loopback or address.is_link_local or address.is_unspecified:
-            raise Invalid("Kubernetes takes no loopback or link-local address")
+            raise Invalid("Kubernetes does not accept loopback or link-local addresses.")
         ports = {name: port for name, port in instance.ports.items() if _LABEL.fullmatch(name)}
         ports[self._port_name] = instance.port
         meta = flat_meta(instance) | {ID_KEY: instance.id}
@@ -140,7 +143,7 @@ class KubernetesBackend(SingleWrites):
         )
         return EndpointSlice(
             metadata=ObjectMeta(
-                # The address type of a slice cannot be changed, so it is part of the name.
+                # The address type of a slice is immutable, so the name includes it.
                 name=f"{instance.service}-v{address.version}-{digest(instance.id)}",
                 labels={_SERVICE: instance.service, _MANAGER: MARK},
                 annotations={MARK: msgspec.json.encode(meta).decode()},
@@ -178,7 +181,7 @@ def _refusals(accept: int = 0) -> Generator[None]:
 
 
 def _merged(slices: Iterable[list[BackendEntry]]) -> list[BackendEntry]:
-    """An endpoint may be in two slices at once.  The ready one comes last, and so it counts."""
+    """Flatten the slices with ready entries last, so that they override any duplicates."""
     return sorted((entry for each in slices for entry in each), key=lambda entry: entry.is_pickable)
 
 

@@ -1,9 +1,10 @@
-"""One namespace of a Nacos, by polling its HTTP API.  Names are translated as at the Nacos door.
+"""The Nacos backend, which polls one namespace and translates names like the Nacos API does.
 
-Copies are ephemeral, because a service cannot have instances of both kinds.  They are renewed by
-registering them again: a heartbeat would make them healthy.
+Copies are ephemeral, because a service cannot mix ephemeral and persistent instances. They are
+renewed by registering them again, since a heartbeat would mark them as healthy.
 
-Source: https://nacos.io/en/docs/v1/open-api/ and, since 3.2 no longer has that, the admin API of 3.
+Sources: https://nacos.io/en/docs/v1/open-api/ and the v3 admin API, which is needed because Nacos
+3.2 removed the v1 API.
 """
 
 import asyncio
@@ -35,8 +36,12 @@ from waypost.errors import Invalid, Rejected, Unauthenticated
 from waypost.model import NACOS_NAME_KEY, Record, dotted_name
 
 RENEW_S: Final = 30.0
-"""Nacos forgets a client that has been silent for three minutes, whatever its timeouts say."""
+"""How often copies are renewed.
+
+Nacos drops a client after three idle minutes, regardless of the configured timeouts.
+"""
 NAMES_PER_PAGE: Final = 500
+"""Service names per list request. Large pages keep the number of requests per poll low."""
 _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
@@ -111,7 +116,7 @@ class NacosBackend(HttpBackend):
                 self.headers["Authorization"] = f"Bearer {login.access_token}"
                 self._log_in_at_s = time.monotonic() + login.token_ttl / 2
                 return
-        raise Unauthenticated("the login has failed: check USER:PASSWORD in the token file")
+        raise Unauthenticated("The Nacos login failed. Check the USER:PASSWORD in the token file.")
 
     async def _read(self) -> None:
         entries: list[BackendEntry] = []
@@ -128,7 +133,7 @@ class NacosBackend(HttpBackend):
                 with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
-        # Known services are always asked for: one can slip between two pages of a changing list.
+        # Always query known services, because paging through a changing list can skip a name.
         known: dict[NacosName, list[BackendEntry]] = {}
         owners: dict[str, NacosName] = {}
         for service, each in self.services.items():
@@ -141,12 +146,12 @@ class NacosBackend(HttpBackend):
             for name in await self._names(group):
                 with self.reading(name):
                     names.add(read_name(self._namespace, group, name))
-        # Of names that differ only in capitals, one has the plain form.
+        # If names differ only in case, just one of them maps to the plain service name.
         for found in sorted(names, key=lambda each: each.name, reverse=True):
             owners.setdefault(found.plain, found)
         self._owners = owners
         await for_each(names, read_service)
-        # Of several at one address the last one counts: an original, and a healthy one.
+        # If instances share an address, the last one wins. Prefer originals, then healthy ones.
         self.show_all(sorted(entries, key=lambda e: (not e.source, e.is_pickable, e.instance.id)))
         recent_s = time.monotonic() - RENEW_S
         self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
@@ -179,11 +184,11 @@ class NacosBackend(HttpBackend):
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)
         if NACOS_NAME_KEY not in copy.instance.meta:
-            if self._namespace == PUBLIC:  # "user.rpc" is a name here, and has no namespace
+            if self._namespace == PUBLIC:  # Here "user.rpc" is a plain name without a namespace.
                 name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
             name = self._owners.get(copy.instance.service, name)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
-            raise Invalid("its service is outside the namespace and the groups of this sync")
+            raise Invalid("The service is outside the namespace and groups that this sync covers.")
         instance, weight = copy.instance, copy.instance.weight
         instance = replace(
             instance,
@@ -194,8 +199,9 @@ class NacosBackend(HttpBackend):
         return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        # Nacos would hide a disabled copy from the sync, too, and may offer an unhealthy one to
-        # consumers if there is no other.  Dubbo calls unhealthy instances in any case.
+        # Omit draining instances, because Nacos would hide a disabled copy from the sync and may
+        # return an unhealthy one to consumers if there is no other. Dubbo always calls unhealthy
+        # instances, so omit those too.
         is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
         if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
             return None
@@ -209,7 +215,7 @@ class NacosBackend(HttpBackend):
             return await super().write(steps)
 
     async def _renew(self, entry: BackendEntry) -> None:
-        async with self._writing:  # what was read may be older than a recent write
+        async with self._writing:  # The entry may predate a recent write.
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
 
@@ -232,7 +238,7 @@ class NacosBackend(HttpBackend):
             await self.request("DELETE", f"{self._api}/instance", params=_place(name, host))
 
     async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
-        """Nacos writes by address, and a provider may have taken this one since the last poll."""
+        """Fetch the hosts at an address, which a provider may have taken since the last poll."""
         return [
             each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
         ]

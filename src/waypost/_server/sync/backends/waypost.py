@@ -1,7 +1,7 @@
-"""A Waypost, by its native protocol: one watch of all services, and writes in batches.
+"""The Waypost backend, which watches all services and writes in batches over the native protocol.
 
-That watch shows only the registry's own instances, never those of other sites.  Copies have no
-lease and no checks, so they outlive the sync and the registry never dials them.
+The watch only returns the registry's own instances, not those of other sites. Copies have no lease
+and no health checks, so they outlive the sync and the registry never connects to them.
 """
 
 import asyncio
@@ -33,7 +33,9 @@ from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownSe
 from waypost.model import InstanceId, Record, ServiceName, is_pickable, validate_instance
 
 CONNECT_S: Final = 3.0
+"""Connection timeout. It is short so that the sync quickly moves on to the next node."""
 CONFIRM_S: Final = 2.0
+"""Interval between linearizable reads, which detect a partitioned node soon and at little cost."""
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
 
 
@@ -58,13 +60,16 @@ class WaypostBackend(Backend):
         try:
             await self._confirm_freshness()
             if not self.is_named:
-                # Each node gives the same id; only a registry in memory has another at each start.
+                # All nodes report the same cluster id. An in-memory registry gets a new id on each
+                # start, so its id is not used.
                 status = wire.decode_status(await connection.request(wire.STATUS))
                 self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
                 self.is_named = True
             connection.on_event = self._take
-            connection.on_going = lambda: connection.abort("the node asked its clients to move")
-            # A watch has events and no answer, so this future ends only with an error.
+            connection.on_going = lambda: connection.abort(
+                "The node asked its clients to reconnect to another node."
+            )
+            # A watch produces events but no response, so this future only completes with an error.
             watch = connection.start_request(wire.WATCH, wire.encode(wire.Watch("")))
             try:
                 while not watch.done():
@@ -74,10 +79,10 @@ class WaypostBackend(Backend):
             finally:
                 watch.cancel()
         finally:
-            connection.abort("the sync has left")
+            connection.abort("The sync closed the connection.")
 
     async def _confirm_freshness(self) -> None:
-        """Fail at a node that is cut off: its old state would undo newer changes."""
+        """Raise an error if the node has no quorum, because its stale state would undo changes."""
         request = wire.encode(wire.Resolve(MARK, consistency="linearizable"))
         with suppress(Denied):
             async with asyncio.timeout(TIMEOUT_S):
@@ -121,10 +126,11 @@ class WaypostBackend(Backend):
                 del self._records[name]
 
     def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
-        """Those with these ids, and the suspects, whose health depends on the others.
+        """Return the entries for these ids, plus all suspect instances of the service.
 
-        No other registry knows suspects.  As in ``model.resolvable``, they count as critical
-        unless nothing else is left.
+        Other registries have no suspect state. As in ``model.resolvable``, a suspect counts as
+        critical unless no other instance is usable, so its health can change whenever another
+        instance does.
         """
         everyone = self._records[name]
         records = [everyone[each] for each in ids if each in everyone]
@@ -155,10 +161,10 @@ class WaypostBackend(Backend):
                 len(body) > wire.REQUEST_BYTES_MAX - 64
                 or len(commands) > wire.COMMANDS_PER_WRITE_MAX
             ):
-                raise Invalid("it is larger than a request may be")
+                raise Invalid("The instance exceeds the maximum request size.")
             async with asyncio.timeout(TIMEOUT_S):
                 response = await self._connection.request(wire.WRITE, body) if steps else None
-        except (Denied, Invalid, Rejected) as error:  # as a whole: find the steps that are to blame
+        except (Denied, Invalid, Rejected) as error:  # Bisect the batch to find the bad steps.
             if len(steps) == 1:
                 return [error.message]
             half = len(steps) // 2
@@ -177,16 +183,20 @@ def _commands(step: SyncStep) -> list[ClientCommand]:
         return [Deregister(instance.service, instance.id)]
     why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
     register = Register(instance, "", health, why)
-    # An MCP server or an agent is checked where it registered, and explicitly not here.
+    # An MCP server or agent is checked by its original registry, so disable the default check.
     is_described = "mcp-0" in instance.meta or "a2a-0" in instance.meta
     commands: list[ClientCommand] = [RegisterChecked(register, ()) if is_described else register]
-    if step.action == "update":  # registering again does not end a drain
+    if step.action == "update":  # Registering again does not end a drain.
         commands.append(SetHealth(instance.service, instance.id, health, why))
     return commands
 
 
 def _connection_string(location: Location) -> ConnectionString:
-    """The token file has a token, or all that 'waypost allow' printed; the URL's addresses win."""
+    """Build the connection string for a location.
+
+    The token file contains a token or a full connection string. Addresses in the URL take
+    precedence.
+    """
     token, addresses = location.token(), ",".join(location.addresses)
     if not token:
         text = addresses or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT

@@ -1,12 +1,14 @@
-"""A ZooKeeper, by kazoo, in the layout of Curator, Spring Cloud or Dubbo.
+"""The ZooKeeper backend, which uses kazoo and the layout of Curator, Spring Cloud or Dubbo.
 
-    curator, spring   /services/SERVICE/ID              JSON; the two differ in its payload
+    curator, spring   /services/SERVICE/ID              JSON (the payload field differs)
     dubbo             /dubbo/INTERFACE/providers/URL    no data
 
-Their clients call every address that they find, so only healthy instances get a node.  A Dubbo
-interface gets the name that Dubbo gives it in Nacos, so consumers find it at the Nacos door.
+Clients of these frameworks call every listed address, so only healthy instances are written. A
+Dubbo interface is named as Dubbo would name it in Nacos, so consumers can find it through the Nacos
+API.
 
-Sources: Curator's ``JsonInstanceSerializer``; Dubbo's ``ZookeeperRegistry``, ``NacosServiceName``.
+Sources: Curator's ``JsonInstanceSerializer``, and Dubbo's ``ZookeeperRegistry`` and
+``NacosServiceName``.
 """
 
 import asyncio
@@ -36,19 +38,25 @@ from waypost._server.sync.location import Location
 from waypost.errors import Invalid, Rejected, Unavailable
 from waypost.model import NO_PORT, Instance, dotted_name
 
-kazoo = import_module("kazoo.client")  # it has no types
+kazoo = import_module("kazoo.client")  # kazoo has no type annotations.
 errors = import_module("kazoo.exceptions")
-logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # it would log each attempt to connect
+logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # kazoo logs every connection attempt.
 
 CONNECT_S: Final = 5.0
+"""Connection timeout. It is shorter than kazoo's default of 15 s, so outages are reported sooner.
+"""
 NODE_BYTES_MAX: Final = 100_000
+"""Maximum size of a znode's path and data.
+
+It is well below the 1 MB request limit, above which ZooKeeper closes the connection.
+"""
 _SPRING_CLASS: Final = "org.springframework.cloud.zookeeper.discovery.ZookeeperInstance"
 _URI_PARTS: Final = [
     {"value": part, "variable": part.isalpha()}
     for part in ("scheme", "://", "address", ":", "port")
 ]
 _SERVICE_KEY: Final = "waypost-service"
-"""In a Dubbo URL, the name of a service that is no Dubbo interface."""
+"""The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface."""
 _URL: Final = re.compile(r"([\w+-]+)://(?:[^/?]*@)?([^/?]+)/?([^?]*)\??(.*)", re.DOTALL)
 
 
@@ -59,7 +67,8 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
     enabled: bool = True
     payload: dict[str, Any] | list[Any] | str | float | bool | None = None
     waypost: dict[str, str] = {}
-    """The meta of a copy.  Curator ignores unknown fields, but not a payload of a wrong class."""
+    """The metadata of a copy. Curator ignores unknown fields but rejects an unknown payload class.
+    """
 
 
 class ZookeeperBackend(SingleWrites):
@@ -90,11 +99,11 @@ class ZookeeperBackend(SingleWrites):
             await asyncio.to_thread(lambda: (client.stop(), client.close()))
 
     async def _watch(self) -> None:
-        """Read each node again whose watch has fired.  A lost connection ends all watches."""
+        """Read the tree, then reread each znode whose watch fires, until the connection is lost."""
         loop, fired = asyncio.get_running_loop(), asyncio.Queue[str | None]()
 
         def notify(event: object) -> None:
-            with suppress(RuntimeError):  # the event loop has ended
+            with suppress(RuntimeError):  # The event loop may already be closed.
                 loop.call_soon_threadsafe(fired.put_nowait, getattr(event, "path", None))
 
         self._on_event = notify
@@ -105,12 +114,12 @@ class ZookeeperBackend(SingleWrites):
         self.show_all(self._entries.values())
         while path := await fired.get():
             await self._read(path)
-        raise Unavailable("the connection was lost")
+        raise Unavailable("The connection to ZooKeeper was lost.")
 
     async def _read(self, path: str) -> None:
         try:
             await self._read_node(path)
-        except Rejected as error:  # its ACL concerns no other node
+        except Rejected as error:  # A znode's ACL does not affect other znodes.
             if path == self._root:
                 raise
             self._take(path, None)
@@ -133,7 +142,7 @@ class ZookeeperBackend(SingleWrites):
         if depth == 2:
             for child in (*(children - before), *(before - children)):
                 self._take(child, b"" if child in children else None)
-        else:  # a child that is gone has a watch of its own
+        else:  # A deleted child is handled by its own watch.
             await for_each(children - self._entries.keys() - self._children.keys(), self._read)
 
     async def _list(self, path: str) -> list[str]:
@@ -161,10 +170,10 @@ class ZookeeperBackend(SingleWrites):
             parts = [copy.written_service, copy.instance.id]
             data = _to_curator(copy, is_for_spring=self._layout == "spring")
         if "/" in parts[0] or not parts[0].strip("."):
-            raise Invalid("the name of its service cannot be the name of a node")
+            raise Invalid("The service name is not a valid znode name.")
         path = "/".join((self._root, *parts))
         if len(path) + len(data) > NODE_BYTES_MAX:
-            raise Invalid(f"it has more than {NODE_BYTES_MAX} bytes")
+            raise Invalid(f"The znode would be larger than {NODE_BYTES_MAX} bytes.")
         return path, data
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
@@ -183,11 +192,11 @@ class ZookeeperBackend(SingleWrites):
 
 
 async def _call(method: Callable[..., Any], path: str, *more: object, **options: object) -> Any:
-    """Await one of kazoo's asynchronous methods, which answer on a thread of theirs."""
+    """Call an asynchronous kazoo method and await its result, which arrives on a kazoo thread."""
     loop, is_done = asyncio.get_running_loop(), asyncio.Event()
 
     def notify(_: object) -> None:
-        with suppress(RuntimeError):  # the event loop has ended
+        with suppress(RuntimeError):  # The event loop may already be closed.
             loop.call_soon_threadsafe(is_done.set)
 
     result = method(path, *more, **options)
@@ -197,11 +206,11 @@ async def _call(method: Callable[..., Any], path: str, *more: object, **options:
     try:
         return result.get()
     except (errors.NoAuthError, errors.BadArgumentsError, errors.NotEmptyError) as error:
-        raise Rejected(f"{type(error).__name__} at {_shown(path)}") from None
+        raise Rejected(f"ZooKeeper returned {type(error).__name__} for {_shown(path)}.") from None
 
 
 def _shown(path: str) -> str:
-    """A path without a Dubbo URL, which may hold credentials."""
+    """Return the path with any Dubbo URL replaced by its hash, since it may contain credentials."""
     parent, providers, url = path.partition("/providers/")
     return f"{parent}{providers}{url and digest(url)}"
 
@@ -244,9 +253,9 @@ def _from_dubbo(path: str) -> BackendEntry:
     _, interface, _, url = map(unquote_plus, path.rsplit("/", 3))
     found = _URL.fullmatch(url)
     if found is None:
-        raise Invalid("its name is not a URL")
+        raise Invalid("The znode name is not a URL.")
     protocol, address, location, query = found.groups()
-    # Dubbo encodes the URL as a whole, and not its parameters.
+    # Dubbo encodes the whole URL, but not the individual parameters.
     meta = {key: value for key, _, value in (p.partition("=") for p in query.split("&")) if key}
     service = meta.pop(_SERVICE_KEY, "")
     if not service:
@@ -263,7 +272,7 @@ def _from_dubbo(path: str) -> BackendEntry:
 def _to_dubbo(instance: Instance) -> list[str]:
     name = name_of(instance)
     if name is not None and name.name.startswith("providers:"):
-        # Dubbo's own parameters say it all; the weight that Nacos adds has another scale.
+        # Use only Dubbo's own parameters. The weight that Nacos adds has a different scale.
         interface = name.name.split(":")[1]
         meta = {key: value for key, value in instance.meta.items() if key not in NAME_KEYS}
     else:
