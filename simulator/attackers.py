@@ -49,8 +49,9 @@ if TYPE_CHECKING:
     from simulator.world import World
 
 ATTACKERS_EVERY: Final = 4
-"""One seed in this many includes attackers."""
+"""One seed in this many includes attackers. The other seeds run without authentication."""
 _PAUSE: Final[Ns] = 15 * MS
+"""Time between attacker actions. It is short enough that several occur during each election."""
 _FINGERPRINT: Final = "ours"
 _CREDENTIALS: Final = (
     PeerCredentials(),
@@ -70,6 +71,7 @@ class Attackers:
     def __init__(self, world: "World") -> None:
         self.overheard: list[MemberMessage | PeerFrame] = []
         self._world = world
+        # The stream name is part of the seed, so renaming it would change every run with attackers.
         self._rng = stream(world.plan.seed, "strangers")
         self._seq = 0
         self._acknowledged: set[int] = set()
@@ -91,7 +93,7 @@ class Attackers:
                 self._write(process)
                 machine.settle()
         except (Invalid, Denied, Unauthenticated) as error:
-            self._world.marks.hit(f"stranger refused: {getattr(error, 'field', error.code)}")
+            self._world.marks.hit(f"attack rejected: {getattr(error, 'field', error.code)}")
 
     def _pose_as_peer(self, now: Ns, machine: Machine, process: Process) -> None:
         epoch = process.member.status.epoch
@@ -129,7 +131,7 @@ class Attackers:
                     Detach(_SESSION),
                 ]
                 self._offer(process, _THIEF, [choice(attempts)], self._seq)
-            case "forestall":  # so that the owner's next write would count as a repetition
+            case "forestall":  # Try to make the owner's next write look like a retry.
                 self._offer(process, _THIEF, [_register(_THIEF, 0)], self._seq + 1)
             case "revoked":
                 if self._rng.random() < 0.2:
@@ -160,14 +162,18 @@ class Attackers:
             for change in applied.entry.unpacked([_OWNER]):
                 written.add(int(change.record.instance.version))
                 if change.by not in ("", _OWNER):
-                    raise Violation("attackers", f"{change.by} changed the owner's instance")
+                    raise Violation(
+                        "attackers", f"Identity {change.by} changed the owner's instance."
+                    )
             if catalog.service(_REVOKED) and _REVOKED not in catalog.identities.by_name:
-                raise Violation("attackers", f"entry {entry.index} obeyed a revoked identity")
+                raise Violation(
+                    "attackers", f"Entry {entry.index} applied a write by a revoked identity."
+                )
         if lost := self._acknowledged - written:
-            raise Violation("attackers", f"the owner's write {min(lost)} never took effect")
+            raise Violation("attackers", f"The owner's write {min(lost)} never took effect.")
         if len(catalog.trust.admitted) > 1:
-            raise Violation("attackers", "one invite has admitted several machines")
-        self._world.marks.hit("writes beside strangers", len(written))
+            raise Violation("attackers", "One invite admitted several machines.")
+        self._world.marks.hit("writes under attack", len(written))
 
 
 def _register(service: str, version: int, session: str = "") -> Register:

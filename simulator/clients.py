@@ -22,11 +22,16 @@ from waypost._protocol.commands import Origin, encode_part
 from waypost.errors import UnknownInstance, UnknownService
 
 ATTEMPT: Ns = 120 * MS
+"""Timeout of one attempt. It is shorter than an election, so retries overlap with leader changes.
+"""
 PAUSE: Ns = 10 * MS
+"""Delay before retrying a rejected request, so that a client does not spin during an election."""
 LATE: Ns = 400 * MS
 """A task that is overdue by more than this is skipped, so that no backlog builds up."""
 STALE_ATTEMPTS = 4
+"""Maximum attempts for a bounded-staleness read, which no node may be able to serve."""
 STALE: tuple[Ns, ...] = (20 * MS, 100 * MS, 500 * MS)
+"""Staleness limits for reads, from less than a heartbeat interval to several election timeouts."""
 _KINDS = {
     "set_health": "health",
     "read": "resolve",
@@ -130,7 +135,7 @@ class SimulatedClient:
         self._next(0)
 
     def end(self) -> None:
-        """Drop the remaining tasks and keep retrying the current request until it completes."""
+        """Drop the remaining tasks, and retry the current request without ever giving up."""
         self._tasks.clear()
         self._is_ending = True
 
@@ -176,7 +181,7 @@ class SimulatedClient:
             request.stale,
         )
         if attempt > 1:
-            self._marks.hit("client tries again")
+            self._marks.hit("client retried")
         self._environment.send(self._number, self._machine, self._request)
         self._environment.call(now + ATTEMPT, lambda at: self._overdue(at, request.seq, attempt))
 
@@ -200,7 +205,7 @@ class SimulatedClient:
             self._done(now, request, reply)
         elif request.kind == "read_stale" and request.attempt >= STALE_ATTEMPTS:
             # No node is fresh enough. A real client would get an error.
-            self._marks.hit("stale read given up")
+            self._marks.hit("stale read abandoned")
             self._request = None
             self._next(now)
         elif reply.attempt == request.attempt:

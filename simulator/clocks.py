@@ -25,7 +25,7 @@ class MachineClock:
     __slots__ = ("_rate", "_segment")
 
     def __init__(self, offset: Ns, drift_ppm: int) -> None:
-        assert drift_ppm > -_MILLION, "a clock cannot run backwards"
+        assert drift_ppm > -_MILLION, "A clock must not run backward."
         self._rate = _MILLION + drift_ppm
         # The simulation time, local time and rate at the last clock change.
         self._segment: tuple[Ns, Ns, int] = (0, offset, self._rate)
@@ -36,7 +36,11 @@ class MachineClock:
         return local + (now - at) * rate // _MILLION
 
     def when(self, local: Ns) -> Ns:
-        """Return the earliest simulation time since the last fault with local time ``local``."""
+        """Return the simulation time at which the clock reaches ``local``.
+
+        The result is never earlier than the last clock change. It is ``FOREVER`` if the clock is
+        stopped before ``local``.
+        """
         at, shown, rate = self._segment
         ahead = local - shown
         if ahead <= 0:
@@ -45,7 +49,7 @@ class MachineClock:
 
     def jump(self, now: Ns, by: Ns) -> None:
         """Move the clock forward."""
-        assert by >= 0, "a monotonic clock never goes back"
+        assert by >= 0, "A monotonic clock never goes back."
         self._segment = (now, self.read(now) + by, self._segment[2])
 
     def stop(self, now: Ns) -> None:

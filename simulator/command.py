@@ -67,7 +67,7 @@ def simulate(
     """
     chosen: Engine = next(each for each in ENGINES if each == engine)
     if trace and seed is None:
-        raise click.UsageError("--trace: needs --seed, which says what to trace")
+        raise click.UsageError("--trace requires --seed. Pass the seed that you want to trace.")
     if seed is not None:
         return _run_one(chosen, seed, out, trace=trace)
     return _run_many(chosen, range(first_seed, first_seed + seeds), jobs, out)
@@ -161,12 +161,14 @@ def _report_failure(engine: Engine, seed: int, out: Path) -> None:
 
     plan = generate_plan(seed, engine)
     failure = run_plan(plan).failure
-    assert failure is not None, f"seed {seed} failed once and not again: it is not deterministic"
+    assert failure is not None, (
+        f"Seed {seed} passed on a rerun, so the simulation is not deterministic."
+    )
     small, outcome = shrink(plan, failure.invariant)
     out.mkdir(parents=True, exist_ok=True)
     page = out / f"waypost-{engine}-{seed}.html"
     page.write_text(picture(small, outcome), encoding="utf-8")
-    print(f"{format_run(small, outcome)}\n\ndrawn in {page}\n", file=sys.stderr)
+    print(f"{format_run(small, outcome)}\n\nWrote the timeline to {page}.\n", file=sys.stderr)
 
 
 def _with_progress(
@@ -197,8 +199,9 @@ def _print_summary(summed: _Summed) -> None:
     print_table(
         ["REACHED", "TIMES"],
         [[name, f"{times:,}"] for name, times in summed.marks.items()],
-        f"{summed.seeds} seeds of {summed.engine}, {summed.steps:,} steps, "
+        f"Ran {summed.seeds} {summed.engine} seeds with {summed.steps:,} steps and "
         f"{summed.virtual_s:,.0f} s of virtual time in {summed.wall_s:.1f} s "
-        f"({summed.seeds_per_s:.1f} seeds/s); at rest again after {summed.slowest_rest_ms:.0f} ms "
-        f"at most; {len(summed.failed)} failed {summed.failed[:10] or ''}",
+        f"({summed.seeds_per_s:.1f} seeds/s). The slowest run converged in "
+        f"{summed.slowest_rest_ms:.0f} ms. Failed seeds: {len(summed.failed)} "
+        f"{summed.failed[:10] or ''}",
     )

@@ -15,7 +15,7 @@ from waypost._server.registry.sessions.liveness import Liveness, SessionOwner
 from waypost.model import Attachment, Record, SessionId
 
 BREAKS = 0.02
-"""The probability that a connection breaks in one round."""
+"""The probability per tick that a connection breaks. It is low so that sessions can move first."""
 
 
 class SimulatedConnection:
@@ -33,7 +33,7 @@ class SimulatedConnection:
         return self._node.now_ns()
 
     def ping(self) -> None:
-        """Do nothing: there is no client to ping."""
+        """Do nothing, because there is no real client to ping."""
 
     def session_moved(self) -> None:
         """Record that the session has moved to another connection."""
@@ -86,9 +86,9 @@ class SimulatedConnections:
             session = self._node.catalog.sessions.find(connection.session)
             if session is not None and session.attachment != connection.attachment:
                 raise Violation(
-                    "told",
-                    f"{self._node.name} has not told a connection that its session {session.id} "
-                    f"is attached to {session.node} now",
+                    "session",
+                    f"Node {self._node.name} did not notify a connection that its session "
+                    f"{session.id} has moved to {session.node}.",
                 )
         if still_open and self._random() < BREAKS:
             self._marks.hit("connection broke")

@@ -32,11 +32,13 @@ Choose = Callable[[int], int]
 """``choose(n)`` returns a random number from 0 to n-1."""
 
 SEGMENT_BYTES = 1 << 16
+"""Size of a log segment. It is much smaller than in production, so that short runs can fill one."""
 RETAINED_SNAPSHOTS = 2
+"""The number of snapshots that a drive retains, as in production."""
 
 
 class MemoryDrive:
-    """A disk that behaves like the write-ahead log, without its files."""
+    """An in-memory model of the write-ahead log that uses no files."""
 
     def __init__(self, choose: Choose) -> None:
         self.durable = Image()
@@ -52,7 +54,7 @@ class MemoryDrive:
         return any(write.sync for write in self.pending)
 
     def sync(self, count: int) -> Seq:
-        """Make the first ``count`` writes durable and return the number of the last of them."""
+        """Make the first ``count`` pending writes durable, and return the last sequence number."""
         batch = self.pending[:count]
         self._put(batch)
         for write in batch:
@@ -69,7 +71,7 @@ class MemoryDrive:
         self.pending.clear()
 
     def fail_sync(self, count: int) -> None:
-        """Fail the sync of the first ``count`` writes, which may or may not become durable."""
+        """Simulate a failed sync. This model needs no action, because a crash always follows."""
 
     def boot(self) -> Boot:
         """Return the recovered state. Raise ``CorruptData`` if a node cannot start from it."""
@@ -80,11 +82,11 @@ class MemoryDrive:
         return self.durable.boot()
 
     def newest_snapshot(self) -> tuple[SnapshotMeta, bytes] | None:
-        """Return the newest snapshot."""
+        """Return the metadata and data of the newest snapshot, or None if there is none."""
         return self.snapshots[max(self.snapshots)] if self.snapshots else None
 
     def keep_snapshot(self, snap: SnapshotMeta, data: bytes) -> None:
-        """Keep a snapshot that is durable and verified.  Only the two newest are kept."""
+        """Store a snapshot, and delete all but the newest ``RETAINED_SNAPSHOTS``."""
         self.snapshots[snap.index] = (snap, data)
         for index in sorted(self.snapshots)[:-RETAINED_SNAPSHOTS]:
             del self.snapshots[index]
@@ -102,7 +104,7 @@ class MemoryDrive:
             del entries[-lost:]
             image.faulty = {i: None for i in image.faulty if i <= image.last}
             image.hard = HardState(image.hard.accepted, image.hard.accepted, 0, suspect=True)
-            return f"the last {lost} entries and the promises are gone"
+            return f"the last {lost} entries and the promised ballot are lost"
         if kind == 1 or not entry.frame:
             entries[at] = Entry(entry.index, NO_BALLOT, 0, b"")
             what = f"entry {entry.index} is unreadable"
@@ -118,7 +120,7 @@ class MemoryDrive:
             self.durable.apply(write)
 
     def _put(self, batch: list[Write]) -> None:
-        """Write the files, if there are any."""
+        """Write the batch to files. Only ``WalDrive`` has files."""
 
 
 class WalDrive(MemoryDrive):
@@ -157,15 +159,15 @@ class WalDrive(MemoryDrive):
         return boot
 
     def fail_sync(self, count: int) -> None:
-        """Let the disk fail in the middle of a sync."""
-        assert self._wal is not None, "written before it was opened"
+        """Submit the first ``count`` pending writes with an injected sync error."""
+        assert self._wal is not None, "The log must be opened before it is written."
         self._disk.fail("sync")
         with suppress(StorageFailed):
             self._wal.write(self.pending[:count])
         self._wal = None
 
     def rot(self) -> str:
-        """Flip one bit of the log."""
+        """Flip one bit in one of the last two segments, and return a description of the damage."""
         names = [name for name in self._disk.names() if name.endswith(".log")]
         if not names:
             return ""
@@ -174,11 +176,11 @@ class WalDrive(MemoryDrive):
         offset = self._choose(max(used, 1))
         self._disk.flip(name, offset, 1 << self._choose(8))
         self._is_rotten = True
-        return f"a bit of {name} at {offset} flipped"
+        return f"a bit flipped in {name} at offset {offset}"
 
     def _put(self, batch: list[Write]) -> None:
         wal = self._wal
-        assert wal is not None, "written before it was opened"
+        assert wal is not None, "The log must be opened before it is written."
         wal.write(batch)
         mark = next((w.snap for w in reversed(batch) if w.snap is not None), None)
         if mark is not None and len(self.snapshots) == RETAINED_SNAPSHOTS:
@@ -212,8 +214,9 @@ class WalDrive(MemoryDrive):
                 return
         raise Violation(
             "D3",
-            f"recovery of node {self._node} returned {found}, which is not the log after any whole "
-            f"number of writes; after all of them it is {_identity(self._possible[-1].boot())}",
+            f"Node {self._node} recovered {found}, which does not match the log after any whole "
+            "number of writes. After all writes, the log would be "
+            f"{_identity(self._possible[-1].boot())}.",
         )
 
     def _generate_id(self) -> int:

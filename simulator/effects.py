@@ -37,23 +37,23 @@ class Effects:
         self._digests: dict[Index, bytes] = {}
 
     def record_outcomes(self, nid: Nid, index: Index, outcomes: bytes) -> bool:
-        """Compare the outcomes of an entry with those at other nodes.
+        """Check that an entry had the same outcomes on this node as on the other nodes.
 
-        Returns whether this node is the first to apply it.
+        Return True if this node is the first to apply the entry.
         """
         if index not in self._outcomes:
             self._outcomes[index] = outcomes
             return True
         if self._outcomes[index] != outcomes:
             raise Violation(
-                "state", f"entry {index} had another effect at node {nid} than at other nodes"
+                "state", f"Entry {index} had a different effect on node {nid} than on other nodes."
             )
         return False
 
     def record_writes(
         self, origins: Iterable[Origin | None], applied: Applied, index: Index
     ) -> None:
-        """Record the writes of an entry, except those that had been applied before."""
+        """Record the changes and writes of an entry, ignoring deduplicated retries."""
         self.changes += map(watch_event, applied.entry.unpacked())
         for place, origin in enumerate(origins):
             if origin is None or place in applied.repeated:
@@ -62,11 +62,12 @@ class Effects:
                 self.once.append((origin.client, origin.seq, index))
 
     def state(self, nid: Nid, index: Index, data: bytes) -> None:
-        """Compare the whole state of a node after ``index`` with that of other nodes."""
+        """Check that a node's state after entry ``index`` matches that of the other nodes."""
         digest = blake2b(data, digest_size=8).digest()
         if self._digests.setdefault(index, digest) != digest:
             raise Violation(
-                "state", f"node {nid} has another state after entry {index} than other nodes"
+                "state",
+                f"The state of node {nid} after entry {index} differs from that of other nodes.",
             )
 
 

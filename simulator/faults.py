@@ -43,7 +43,7 @@ class FaultTargets(Protocol):
         ...
 
     def refuse_links(self, links: tuple[Link, ...]) -> None:
-        """Refuse the connections on these links."""
+        """Report refused connections to the nodes at the source of these links."""
         ...
 
     def restore_links(self, links: tuple[Link, ...]) -> None:
@@ -55,7 +55,7 @@ def inject(world: FaultTargets, fault: PlannedFault) -> None:
     """Inject a fault now."""
     machine = _machine(world, fault)
     if machine is None:
-        world.marks.hit("fault without a leader")
+        world.marks.hit("fault skipped: no leader")
         return
     other = world.machines[fault.other]
     if other is machine:
@@ -85,49 +85,52 @@ def _inject_into_machine(
     match fault.kind:
         case "crash" | "kill":
             world.log_event(
-                f"{name}: {'power lost' if fault.kind == 'crash' else 'killed'}, {ms} ms"
+                f"{name} {'loses power' if fault.kind == 'crash' else 'is killed'} and stays down "
+                f"for {ms} ms"
             )
             machine.end(power=fault.kind == "crash")
             _start_later(world, machine, until)
         case "pause":
-            world.log_event(f"{name}: paused, {ms} ms")
+            world.log_event(f"{name} is paused for {ms} ms")
             machine.pause()
             world.until_healed(until, machine.resume)
         case "stall":
-            world.log_event(f"{name}: its disk stalls, {ms} ms")
+            world.log_event(f"{name}'s disk stalls for {ms} ms")
             machine.stalled_until = max(machine.stalled_until, until)
         case "disk_error":
-            world.log_event(f"{name}: its next sync fails")
+            world.log_event(f"{name}'s next sync will fail")
             machine.is_sync_to_fail = True
             _start_later(world, machine, until)
         case "full":
-            world.log_event(f"{name}: its disk is full, {ms} ms")
+            world.log_event(f"{name}'s disk is full for {ms} ms")
             machine.set_disk_space(False)
             world.until_healed(until, lambda _: machine.set_disk_space(True))
         case "rot" if may_lose(world, machine):
             machine.end(power=True)
             world.oracle.lost(machine.nid)
-            world.log_event(f"{name}: power lost, {machine.drive.rot() or 'no entries'}, {ms} ms")
+            world.log_event(
+                f"{name} loses power for {ms} ms ({machine.drive.rot() or 'no entries to corrupt'})"
+            )
             _start_later(world, machine, until)
         case "wipe" if may_lose(world, machine):
             machine.end(power=True)
             world.oracle.lost(machine.nid)
             world.new_node(machine)
-            world.log_event(f"{name}: gets an empty disk and is node {machine.nid} now, {ms} ms")
+            world.log_event(f"{name} is wiped and will restart as node {machine.nid} in {ms} ms")
             _start_later(world, machine, until)
         case _:
-            world.marks.hit("spared by the atlas")
+            world.marks.hit("fault skipped: quorum at risk")
 
 
 def _inject_into_clock(
     world: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
 ) -> None:
     if fault.kind == "clock_jump":
-        world.log_event(f"{machine.name}: its clock jumps by {fault.amount} ms")
+        world.log_event(f"{machine.name}'s clock jumps forward by {fault.amount} ms")
         machine.clock.jump(world.now, fault.amount * MS)
         machine.clock_changed()
         return
-    world.log_event(f"{machine.name}: its clock stops, {fault.span // MS} ms")
+    world.log_event(f"{machine.name}'s clock stops for {fault.span // MS} ms")
     machine.clock.stop(world.now)
 
     def go(now: Ns) -> None:
@@ -145,7 +148,7 @@ def _inject_into_network(
     both: tuple[Link, ...] = ((here, there), (there, here))
     what = f"{fault.span // MS} ms"
     if fault.kind in ("clog", "slow"):
-        world.log_event(f"m{here} to m{there}: {fault.kind}, {what}")
+        world.log_event(f"network fault {fault.kind} from m{here} to m{there} for {what}")
         if fault.kind == "clog":
             world.until_healed(until, network.clog((here, there)))
         else:
@@ -155,9 +158,9 @@ def _inject_into_network(
     match fault.kind:
         case "isolate":
             links = tuple(link for n in rest for link in ((here, n), (n, here)))
-        case "deaf":
+        case "drop_inbound":
             links = tuple((n, here) for n in rest)
-        case "mute":
+        case "drop_outbound":
             links = tuple((here, n) for n in rest)
         case "cut":
             links = both
@@ -176,7 +179,7 @@ def _inject_into_network(
             side = [n for n in range(len(world.machines)) if fault.amount >> n & 1]
             far = [n for n in range(len(world.machines)) if n not in side]
             links = tuple(link for a in side for b in far for link in ((a, b), (b, a)))
-    world.log_event(f"m{here}, m{there}: {fault.kind}, {what}")
+    world.log_event(f"network fault {fault.kind} (m{here}, m{there}) for {what}")
     if fault.amount % 2:
         world.refuse_links(links)  # Like a firewall, this makes the peers appear to have exited.
     join = network.cut_links(links)
@@ -197,7 +200,9 @@ def _operate(world: FaultTargets, fault: PlannedFault, machine: Machine, other: 
             target = machine if machine is not leader else other
             if target.nid not in world.oracle.epoch.members:
                 return
-            world.log_event(f"{leader.name}: is asked to transfer the leadership to {target.name}")
+            world.log_event(
+                f"the operator transfers leadership from {leader.name} to {target.name}"
+            )
             local = leader.clock.read(world.now)
             leader.process.at(local).transfer(local, target.nid)
             leader.settle()
@@ -205,10 +210,10 @@ def _operate(world: FaultTargets, fault: PlannedFault, machine: Machine, other: 
             if machine.process is not None and not machine.is_paused and machine.process.snapshot():
                 machine.settle()
         case "switch" | "grow" | "shrink" | "swap":
-            world.log_event(f"the operator wants to {fault.kind}")
+            world.log_event(f"the operator queues a {fault.kind} change")
             world.operator.change(OperatorChange(fault.kind, fault.other + 1))
         case _:
-            raise AssertionError(f"no operator does {fault.kind!r}")
+            raise AssertionError(f"Unknown operator action {fault.kind!r}.")
 
 
 def _start_later(world: FaultTargets, machine: Machine, at: Ns) -> None:

@@ -19,9 +19,9 @@ UNKNOWN_CHAIN = -1
 
 
 class Image:
-    """A log with its promises and epochs.
+    """The contents of a log, including its promised ballots and epochs.
 
-    ``entries`` continue ``snap`` without a gap.
+    ``entries`` start directly after ``snap``.
     """
 
     __slots__ = ("entries", "epoch", "faulty", "hard", "left", "snap")
@@ -73,7 +73,7 @@ class Image:
             self._truncate(write.truncate)
         if write.entries:
             first = write.entries[0].index
-            assert first == self.last + 1, f"entry {first} cannot stand at {self.last + 1}"
+            assert first == self.last + 1, f"Expected entry {self.last + 1}, but got {first}."
             self.entries.extend(write.entries)
         if write.snap is not None:
             self._drop_to(write.snap)
@@ -114,7 +114,9 @@ class Image:
             self.faulty = {index: None for index in self.faulty if index < start}
 
     def _drop_to(self, snap: SnapshotMeta) -> None:
-        assert snap.index >= self.snap.index, f"a snapshot at {snap.index} after {self.snap.index}"
+        assert snap.index >= self.snap.index, (
+            f"The snapshot moved back from {self.snap.index} to {snap.index}."
+        )
         del self.entries[: snap.index - self.snap.index]
         self.snap = snap
         if self.faulty:

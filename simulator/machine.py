@@ -33,8 +33,9 @@ from waypost.errors import CorruptData
 
 CLUSTER = 0x5EED
 CALM_SYNC: Ns = 10 * MS
+"""Maximum sync latency after the faults stop. It is far below the election timeout."""
 _DRIFT_SHARE = 20
-"""The rates of two clocks differ by less than one part in this number."""
+"""Clock rates differ by less than one part in this number, since each drifts by at most 2%."""
 
 MachineInput = MemberMessage | PeerFrame | SentSnapshot | SnapshotReceipt | Request
 
@@ -80,7 +81,7 @@ class Machine:
         self._inbox: list[MachineInput] = []
         self._incarnation = 0  # The current process incarnation.
         self._frames = 0  # Frames sent, across all incarnations.
-        self._last_frame: dict[Nid, int] = {}  # the last frame received from each node
+        self._last_frame: dict[Nid, int] = {}  # The last frame number from each node.
         self._under_way = 0  # The number of writes in the current sync.
         self._snapshots = Snapshots(self, environment, marks, keeps_tail=setting.keeps_tail)
         self._timer: Ns = FOREVER
@@ -114,13 +115,13 @@ class Machine:
 
     def start(self) -> bool:
         """Start a process on the current disk. Return False if the disk is too damaged."""
-        assert self.process is None, f"{self.name} runs"
+        assert self.process is None, f"{self.name} is already running."
         now = self._environment.now
         try:
             boot = self.drive.boot()
         except CorruptData as error:
-            self._marks.hit("disk refused at start")
-            self._environment.log_event(f"{self.name} does not start: {error}")
+            self._marks.hit("recovery failed")
+            self._environment.log_event(f"{self.name} cannot start: {error}")
             return False
         self._incarnation += 1
         self._marks.hit("start")
@@ -157,7 +158,7 @@ class Machine:
             return
         self._marks.hit("power lost" if power else "process killed")
         if self._under_way:
-            self._marks.hit("ended while writing")
+            self._marks.hit("crashed while writing")
         self.drive.crash(self._under_way, power=power)
         self.process = None
         self._inbox.clear()
@@ -175,7 +176,7 @@ class Machine:
         if process is None:
             return
         if not isinstance(parcel, Request) and parcel.target != self.nid:
-            self._marks.hit("letter to a node that is no more")
+            self._marks.hit("message to a replaced node")
             return
         if self.is_paused:
             self._inbox.append(parcel)
@@ -231,7 +232,7 @@ class Machine:
                 process.at(local).snapshot_sent(local, source, index, ok=True)
 
     def tick(self, now: Ns) -> None:
-        """Handle a timer."""
+        """Handle the process's timer, draining the inbox first."""
         process = self.process
         if now < self._timer:
             return
@@ -255,12 +256,12 @@ class Machine:
             self.wake(now)
 
     def clock_changed(self) -> None:
-        """Set the timer again after a change of the clock."""
+        """Reschedule the timer after the clock has jumped or resumed."""
         if self.process is not None and not self.is_paused:
             self._set_timer()
 
     def set_disk_space(self, ok: bool) -> None:
-        """Fill the disk, or make room again."""
+        """Mark the disk as having free space (``ok``) or as full."""
         if self.process is not None:
             self.process.set_disk_space(ok)
             if not self.is_paused:
@@ -283,7 +284,7 @@ class Machine:
         process.run()
         self._set_timer()
         if process.is_retired:
-            self._marks.hit("removed node ended")
+            self._marks.hit("removed node stopped")
             self._environment.retired(self)
 
     def _set_timer(self) -> None:
@@ -325,7 +326,7 @@ class Machine:
         if self.is_sync_to_fail:
             self.is_sync_to_fail = False
             self._marks.hit("sync failed")
-            self._environment.log_event(f"a sync of {self.name} failed, and the process ends")
+            self._environment.log_event(f"{self.name} exits after a failed sync")
             self.drive.fail_sync(self._under_way)
             self.end(power=False)
             return
@@ -377,11 +378,11 @@ class Machine:
     # Snapshots
 
     def load(self, index: Index) -> None:
-        """Start to load a snapshot."""
+        """Start loading a snapshot."""
         self._snapshots.load(index, self._rng.random())
 
     def take_snapshot(self, snap: SnapshotMeta, data: bytes) -> None:
-        """Write a snapshot beside the log."""
+        """Write a snapshot in the background."""
         self._snapshots.take(snap, data)
 
     def send_snapshot(self, target: Nid, index: Index) -> None:
@@ -408,7 +409,7 @@ class Machine:
             timestamp = self._environment.now - age - age // _DRIFT_SHARE
             self._oracle.is_fresh(self.nid, process.applied, timestamp)
 
-    # The environment of the process
+    # The ProcessEnvironment interface
 
     def send(self, target: Nid, message: PeerMessage) -> None:
         """Send a message to another node."""
@@ -424,7 +425,7 @@ class Machine:
         return bool(incarnation)
 
     def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
-        """Call a function after a delay, if this process still runs then."""
+        """Call a function after a delay, unless the process has exited by then."""
         self.later(self._environment.now + delay, lambda now, _: what(self.clock.read(now)))
 
     @property

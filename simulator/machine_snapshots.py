@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from simulator.machine import Machine
 
 LOADING_MAX: Final[Ns] = 600 * MS
+"""Maximum time to load a snapshot. It spans several elections, so leaders can change meanwhile."""
 PATIENCE: Final[Ns] = 500 * MS
 """How long a sender waits for a receipt before it reports the transfer as failed."""
 
@@ -54,7 +55,7 @@ class Snapshots:
         machine.later(self._environment.now + int(roll**3 * LOADING_MAX), loaded)
 
     def take(self, snap: SnapshotMeta, data: bytes) -> None:
-        """Write a snapshot, then notify the process of how much log it may drop."""
+        """Write a snapshot in the background, then let the process compact its log."""
         self._marks.hit("snapshot taken")
         machine = self._machine
 
@@ -69,26 +70,28 @@ class Snapshots:
         machine.later(machine.written_at(syncs=2), keep)
 
     def send(self, target: Nid, index: Index) -> None:
-        """Send the newest snapshot.  It must cover at least ``index``."""
+        """Send the newest snapshot, which must cover at least ``index``."""
         machine = self._machine
         newest = machine.drive.newest_snapshot()
         assert machine.process is not None
-        assert newest is not None, f"there is no snapshot to send for index {index}"
+        assert newest is not None, f"There is no snapshot that covers index {index}."
         snap, data = newest
-        assert snap.index >= index, f"the newest snapshot is at {snap.index}, but {index} is needed"
+        assert snap.index >= index, (
+            f"The newest snapshot is at {snap.index}, but {index} is needed."
+        )
         self._marks.hit("snapshot sent")
         parcel = SentSnapshot(machine.nid, target, snap, data, machine.process.member.status.epoch)
         self._environment.post(machine.number, target, parcel)
 
         def give_up(now: Ns, process: Process) -> None:
-            # If the receipt has arrived already, this has no effect.
+            # This has no effect if the receipt has already arrived.
             local = machine.clock.read(now)
             process.at(local).snapshot_sent(local, target, index, ok=False)
 
         machine.later(self._environment.now + PATIENCE, give_up)
 
     def stage(self, parcel: SentSnapshot) -> None:
-        """Write a snapshot that another machine has sent."""
+        """Store a snapshot from another machine, unless another snapshot is in progress."""
         machine = self._machine
         assert machine.process is not None
         if machine.process.is_taking_snapshot:

@@ -14,6 +14,7 @@ from simulator.plan import Engine
 from simulator.run import Outcome, run_seed
 
 CHUNK = 8
+"""Seeds per worker task. This amortizes the task overhead while keeping the progress bar smooth."""
 
 
 class Summary(msgspec.Struct):

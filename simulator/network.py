@@ -12,6 +12,7 @@ from simulator.plan import MS, Setting
 from waypost._consensus.core.contract import Ns
 
 CALM_DELAY: Ns = 20 * MS
+"""Maximum random delay after the faults stop. It is far below the election timeout."""
 Link = tuple[int, int]
 """A one-way link from one machine to another, by their numbers."""
 
@@ -20,15 +21,14 @@ class Deliver(Protocol):
     """Called with the arrival time of a message."""
 
     def __call__(self, at: Ns, source: int, target: int, parcel: object) -> None:
-        """Deliver ``parcel`` to ``target`` at that time."""
+        """Deliver ``parcel`` to machine ``target`` at time ``at``."""
         ...
 
 
 class Network:
-    """All links between machines.
+    """The links between all machines and clients.
 
-    No count of cuts or clogs is negative.  Messages leave a clogged link in the order they were
-    sent.
+    A clogged link buffers its messages, and releases them in send order when the clog ends.
     """
 
     def __init__(self, setting: Setting, rng: Random, deliver: Deliver) -> None:
@@ -49,7 +49,7 @@ class Network:
         self._last: dict[Link, Ns] = {}
 
     def send(self, now: Ns, source: int, target: int, parcel: object) -> None:
-        """Send a message; it may be lost, delayed or duplicated."""
+        """Send a message, which may be lost, delayed or duplicated."""
         link = (source, target)
         self.sent += 1
         if self._cuts and self._cuts.get(link):
@@ -92,7 +92,9 @@ class Network:
         def join(_: Ns) -> None:
             for link in cut:
                 self._cuts[link] -= 1
-                assert self._cuts[link] >= 0, f"{link} was joined more often than cut"
+                assert self._cuts[link] >= 0, (
+                    f"Link {link} was restored more often than it was cut."
+                )
 
         return join
 

@@ -19,7 +19,7 @@ class MemberMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SentSnapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A whole snapshot."""
+    """A complete snapshot in transit between two nodes."""
 
     source: Nid
     target: Nid

@@ -18,7 +18,9 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost.errors import Invalid, Unavailable
 
 EVERY: Ns = 60 * MS
+"""Interval of operator actions and periodic node work. It is shorter than an election timeout."""
 ATTEMPTS_MAX = 20
+"""Maximum attempts per change, so that an impossible change does not block later ones."""
 
 
 class OperatorChange(msgspec.Struct):
@@ -44,11 +46,11 @@ class Operator:
         self._changes.append(change)
 
     def drop_changes(self) -> None:
-        """Drop all changes; from now on, only lost nodes are replaced."""
+        """Drop all queued changes. Lost nodes are still replaced."""
         self._changes.clear()
 
     def try_next(self, now: Ns) -> None:
-        """Try the next change."""
+        """Propose the replacement of any lost nodes, or otherwise the next queued change."""
         epoch = self._oracle.epoch
         leader = self.leader()
         if leader is None or leader.is_paused or leader.process is None:
@@ -72,9 +74,9 @@ class Operator:
         try:
             leader.process.change(leader.clock.read(now), engine, members, first)
         except (Unavailable, Invalid) as error:
-            self._marks.hit(f"change not now: {type(error).__name__}")
+            self._marks.hit(f"change rejected: {type(error).__name__}")
         else:
-            self._marks.hit("change asked for")
+            self._marks.hit("change proposed")
             if self._changes:
                 self._changes.pop(0)
             leader.settle()
@@ -97,7 +99,7 @@ class Operator:
             if change.attempts <= ATTEMPTS_MAX:
                 return change
             self._changes.pop(0)
-            self._marks.hit("change given up")
+            self._marks.hit("change abandoned")
         return None
 
     def _with_replacements(self, epoch: Epoch) -> dict[Nid, Peer]:
@@ -113,7 +115,7 @@ class Operator:
         return members
 
     def _apply_to(self, change: OperatorChange, members: dict[Nid, Peer]) -> bool:
-        """Apply a change to ``members``. Return False if that is not possible."""
+        """Apply a change to ``members``. Return False if it is impossible or unsafe."""
         outside = [m for m in self._machines if m.is_up and m.nid not in members]
         if change.kind in ("shrink", "swap"):
             if len(members) == 1:
@@ -124,9 +126,9 @@ class Operator:
                 return False
             chosen = outside[change.machine % len(outside)]
             members[chosen.nid] = chosen.peer
-        # A machine that has lost its disk comes back as another node: the old node never votes
-        # again.  One that has lost a part asks all others before it votes, and one of two voters
-        # may wait for the other for ever.
+        # Require a majority of intact disks. A wiped machine returns as a new node, so its old node
+        # never votes again. A node with a damaged disk must query all other members before it
+        # votes, so one of two voters could wait forever for the other.
         nodes = self._oracle.nodes
         sound = {m.nid for m in self._machines if m.nid in nodes and not nodes[m.nid].has_lost}
         return 2 * len(sound & members.keys()) > len(members)

@@ -1,20 +1,22 @@
-"""Checks the invariants at every step, with knowledge that no node has.
+"""An observer with a global view that checks the invariants at every step.
 
-The oracle sees all disks at once, including writes that are not durable yet.  It keeps the *shadow
-log*: for each index, the entry that was committed there first, by any node.  It checks the
-invariants of ``consensus.core`` (G1 to G9, D3, D5), those of the handover between epochs (I3 to
-I8), and these, after the fuzzer of openraft:
+The oracle sees every disk, including writes that are not durable yet. It maintains the *shadow
+log*, which holds the first entry that any node committed at each index.
 
-    election     a ballot has one leader, who has everything that was committed in lower ballots
-    matching     logs with the same (index, ballot) are equal up to there
-    safety       every node applies the shadow log and nothing else
-    quorum       committed entries are durable at a majority of their epoch
-    immutable    no node cuts committed entries from its log
-    monotone     promises, commit indexes, applied indexes and epochs never go back
-    fresh        no node claims to be fresher than it is
-    state        equal logs have equal effects and equal states (``effects``)
+It checks the numbered guarantees of the consensus core (G1 to G9, D3 and D5 in
+``_consensus.core.contract``) and of the handover between epochs (I3 to I8 in
+docs/simulation.md). It also checks these invariants, modeled on openraft's fuzzer:
 
-Header checksums are chained, so comparing one checksum compares whole logs.
+    election     A ballot has one leader, which has all entries committed in lower ballots.
+    matching     Logs that share an (index, ballot) pair are identical up to that entry.
+    safety       Every node applies exactly the shadow log.
+    quorum       Committed entries are durable on a majority of their epoch's members.
+    immutable    No node truncates a committed entry.
+    monotone     Promises, commit indexes, applied indexes and epochs never decrease.
+    fresh        No node reports its state as fresher than it is.
+    state        Identical logs produce identical effects and states (see ``effects``).
+
+Header checksums are chained, so comparing one checksum compares two whole logs.
 """
 
 from bisect import bisect_right
@@ -66,9 +68,9 @@ class Oracle:
         self.leaders: dict[Ballot, Nid] = {}
         self.requests = RequestCheck(self.shadow)
         self.effects = Effects()
-        self._times: list[Ns] = []  # when each entry of the shadow log was first committed
+        self._times: list[Ns] = []  # The commit time of each shadow log entry.
         self._chains: dict[tuple[Index, Ballot], int] = {}
-        self._ceilings: list[tuple[Ballot, Index]] = []  # what was committed up to each ballot
+        self._ceilings: list[tuple[Ballot, Index]] = []  # The commit index per ballot.
 
     @property
     def commit(self) -> Index:
@@ -82,7 +84,7 @@ class Oracle:
     # Disks
 
     def starts(self, nid: Nid, durable: Image, newest: Image, applied: Index) -> ProcessHistory:
-        """Record that a process starts with the given disk state."""
+        """Check the recovered disk state of a starting process, and return its new history."""
         known = self.nodes.get(nid)
         if known is None:
             known = self.nodes[nid] = NodeHistory(durable, newest)
@@ -90,7 +92,7 @@ class Oracle:
         promised = durable.hard.promised
         if promised < known.promised and not known.has_lost:
             raise Violation(
-                "monotone", f"node {nid} had promised {known.promised} and now finds {promised}"
+                "monotone", f"Node {nid} promised {known.promised} but recovered {promised}."
             )
         for entry in durable.entries:
             if entry.frame and entry.index not in durable.faulty:
@@ -114,26 +116,28 @@ class Oracle:
         """Check a write that a node submits to its disk, and add it to ``newest``."""
         nid = history.nid
         if write.seq != history.seq + 1:
-            raise Violation("monotone", f"node {nid}: write {write.seq} follows {history.seq}")
+            raise Violation(
+                "monotone", f"Node {nid} submitted write {write.seq} after write {history.seq}."
+            )
         history.seq = write.seq
         known = self.nodes[nid]
         image = known.newest
         hard = write.hard
         if hard is not None and hard.promised < image.hard.promised and not known.has_lost:
             raise Violation(
-                "monotone", f"node {nid} promises {hard.promised} after {image.hard.promised}"
+                "monotone", f"Node {nid} promised {hard.promised} after {image.hard.promised}."
             )
         for entry in write.entries:
-            # The disk of a leader may lose its own entries before any other node has them.
+            # Skip a leader's own entries, which it may lose before any other node has them.
             if entry.frame and entry.ballot.node != nid:
                 self._match(nid, entry)
         cut = write.truncate
-        # A node that does not know what its disk lost may drop its whole log and start over.
+        # A node with a damaged disk is allowed to discard its whole log and start over.
         held_cut = cut is not None and self._holds(image, cut) and not known.has_lost
         started = image.epoch
         image.apply(write)
         if cut is not None and held_cut and cut > image.snap.index and not self._holds(image, cut):
-            raise Violation("immutable", f"node {nid} cuts entry {cut}, which is committed")
+            raise Violation("immutable", f"Node {nid} truncated committed entry {cut}.")
         if write.epoch is not None:
             self._check_start(nid, image, started, write.epoch)
         if write.snap is not None:
@@ -147,32 +151,33 @@ class Oracle:
         if self._chains.setdefault((entry.index, entry.ballot), chain) != chain:
             raise Violation(
                 "matching",
-                f"entry {entry.index} of {entry.ballot} differs between node {nid} and other nodes",
+                f"Entry {entry.index} of {entry.ballot} differs between node {nid} and other "
+                "nodes.",
             )
 
     def _check_start(self, nid: Nid, image: Image, before: Epoch | None, epoch: Epoch) -> None:
         if before is not None and epoch.number <= before.number:
             raise Violation(
-                "monotone", f"node {nid} starts epoch {epoch.number} after {before.number}"
+                "monotone", f"Node {nid} started epoch {epoch.number} after {before.number}."
             )
         self.is_epoch(nid, epoch)
         seal = epoch.first - 1
         if image.snap.index < seal and not self._holds(image, seal):
             raise Violation(
-                "I6", f"node {nid} starts epoch {epoch.number} without the log up to entry {seal}"
+                "I6", f"Node {nid} started epoch {epoch.number} without the log up to entry {seal}."
             )
         if image.last > max(seal, image.snap.index):
             raise Violation(
                 "I6",
-                f"node {nid} starts epoch {epoch.number} at {epoch.first} with a log up to "
-                f"{image.last}: it has not cut the rest of earlier epochs",
+                f"Node {nid} started epoch {epoch.number} at {epoch.first} without truncating its "
+                f"old log, which ends at {image.last}.",
             )
 
     def is_epoch(self, nid: Nid, epoch: Epoch) -> None:
-        """Check that a node's epoch is the only epoch with that number."""
+        """Check that a node's epoch matches the committed epoch with the same number."""
         known = self.epochs.get(epoch.number)
         if known is not epoch and known != epoch:
-            raise Violation("I3", f"node {nid} knows {epoch}, but that epoch is {known}")
+            raise Violation("I3", f"Node {nid} has {epoch}, but the committed epoch is {known}.")
 
     # Messages
 
@@ -181,7 +186,7 @@ class Oracle:
         durable = self.nodes[nid].durable
         ballot = message.ballot
         if durable.epoch is None or durable.epoch.number < ballot.epoch:
-            raise Violation("G1", f"node {nid} sends {message} before its epoch is durable")
+            raise Violation("G1", f"Node {nid} sent {message} before its epoch was durable.")
         match message:
             case Ack(ok=True):
                 self._gate_ack(nid, durable, message)
@@ -189,8 +194,8 @@ class Oracle:
                 if durable.hard.promised < ballot:
                     raise Violation(
                         "G1",
-                        f"node {nid} sends {message}, but its disk has only promised "
-                        f"{durable.hard.promised}",
+                        f"Node {nid} sent {message}, but its durable promise is only "
+                        f"{durable.hard.promised}.",
                     )
             case _:
                 pass
@@ -200,26 +205,28 @@ class Oracle:
         if durable.last < match:
             raise Violation(
                 "G1",
-                f"node {nid} acks {match} in {ballot}, but its disk ends at {durable.last}",
+                f"Node {nid} acknowledged {match} in {ballot}, but its durable log ends at "
+                f"{durable.last}.",
             )
         promised = durable.hard.promised
         if (promised.epoch, promised.round) < (ballot.epoch, ballot.round):
             raise Violation(
                 "G1",
-                f"node {nid} acks {match} in {ballot}, but its disk has only promised {promised}",
+                f"Node {nid} acknowledged {match} in {ballot}, but its durable promise is only "
+                f"{promised}.",
             )
         leader = self.leaders.get(ballot)
         if leader is None or match <= durable.snap.index:
             return
-        # In one ballot, the leader's log only grows, so the ack must agree with it.
+        # A leader's log only grows within a ballot, so the acknowledged entry must match it.
         theirs = self.nodes[leader].newest
         if theirs.hard.promised == ballot and match > theirs.snap.index:
             own, leaders = durable.chain_at(match), theirs.chain_at(match)
             if own != leaders and UNKNOWN_CHAIN not in (own, leaders):
                 raise Violation(
                     "G7",
-                    f"node {nid} acks {match} in {ballot}, but its log there differs from that "
-                    f"of the leader, node {leader}",
+                    f"Node {nid} acknowledged {match} in {ballot}, but that entry differs from "
+                    f"the log of the leader, node {leader}.",
                 )
 
     # Roles
@@ -230,11 +237,13 @@ class Oracle:
         if first == nid:
             return
         if first is not None:
-            raise Violation("election", f"nodes {first} and {nid} lead in {ballot}")
+            raise Violation("election", f"Nodes {first} and {nid} are both leaders of {ballot}.")
         if self.epochs[ballot.epoch].engine == "raft":
             for other, leader in self.leaders.items():
                 if (other.epoch, other.round) == (ballot.epoch, ballot.round):
-                    raise Violation("election", f"nodes {leader} and {nid} lead in {ballot}")
+                    raise Violation(
+                        "election", f"Nodes {leader} and {nid} are both leaders of {ballot}."
+                    )
         self.leaders[ballot] = nid
         committed = 0
         for ceiling, index in reversed(self._ceilings):
@@ -247,8 +256,8 @@ class Oracle:
             if not is_rotten:
                 raise Violation(
                     "election",
-                    f"node {nid} leads in {ballot} without the entries up to {committed}, which "
-                    "were committed before",
+                    f"Node {nid} became the leader of {ballot} without the committed entries up "
+                    f"to {committed}.",
                 )
 
     # The log
@@ -261,7 +270,9 @@ class Oracle:
         """
         index = entry.index
         if index != history.handed + 1:
-            raise Violation("D5", f"node {history.nid} hands out {index} after {history.handed}")
+            raise Violation(
+                "D5", f"Node {history.nid} delivered entry {index} after {history.handed}."
+            )
         history.handed = index
         if index > len(self.shadow):
             self._first(now, history.nid, entry, ballot)
@@ -270,8 +281,8 @@ class Oracle:
         if first.frame is not entry.frame and first.frame != entry.frame:
             raise Violation(
                 "safety",
-                f"node {history.nid} hands out the entry of {entry.ballot} at {index}, but that of "
-                f"{first.ballot} was committed there",
+                f"Node {history.nid} delivered an entry of {entry.ballot} at {index}, but an "
+                f"entry of {first.ballot} was committed there.",
             )
 
     def applies(self, history: ProcessHistory, index: Index, payload: bytes | memoryview) -> None:
@@ -280,9 +291,11 @@ class Oracle:
         while following < index and not _is_batch(self.shadow[following - 1]):
             following += 1
         if following != index:
-            raise Violation("D5", f"node {history.nid} applies {index} instead of {following}")
+            raise Violation(
+                "D5", f"Node {history.nid} applied entry {index} instead of {following}."
+            )
         if self.shadow[index - 1].payload != payload:
-            raise Violation("D5", f"node {history.nid} applies another payload at {index}")
+            raise Violation("D5", f"Node {history.nid} applied the wrong payload at {index}.")
         history.applied = index
 
     def _first(self, now: Ns, nid: Nid, entry: Entry, ballot: Ballot) -> None:
@@ -290,13 +303,14 @@ class Oracle:
         chain = self.shadow[-1].chain if self.shadow else 0
         if index != len(self.shadow) + 1 or entry.prev != chain:
             raise Violation(
-                "matching", f"entry {index}, applied by node {nid}, follows no committed entry"
+                "matching",
+                f"Node {nid} applied entry {index}, which does not extend the committed log.",
             )
         if entry.ballot.epoch != epoch.number:
             raise Violation(
                 "G9",
-                f"node {nid} applies an entry of epoch {entry.ballot.epoch} at {index}, which "
-                f"belongs to epoch {epoch.number}",
+                f"Node {nid} applied an entry of epoch {entry.ballot.epoch} at index {index}, "
+                f"which belongs to epoch {epoch.number}.",
             )
         self._check_quorum(nid, entry, epoch)
         self.requests.spend(bytes(entry.payload), index)
@@ -325,28 +339,29 @@ class Oracle:
         if 2 * holders <= len(epoch.members):
             raise Violation(
                 "quorum",
-                f"node {nid} applies {entry.index} of {entry.ballot}, but only {holders} of "
-                f"{len(epoch.members)} members have it durably",
+                f"Node {nid} applied entry {entry.index} of {entry.ballot}, which is durable on "
+                f"only {holders} of {len(epoch.members)} members.",
             )
 
     def moved(self, history: ProcessHistory, commit: Index) -> None:
-        """Check a change of a node's commit index."""
+        """Check that a node's commit index has not decreased."""
         if commit < history.commit:
             raise Violation(
-                "monotone", f"node {history.nid}: commit went from {history.commit} to {commit}"
+                "monotone",
+                f"The commit index of node {history.nid} fell from {history.commit} to {commit}.",
             )
         history.commit = commit
 
-    # Answers about the past
+    # Reads and freshness
 
     def is_fresh(self, nid: Nid, applied: Index, timestamp: Ns) -> None:
-        """Check a node's claim that its state includes everything committed at ``moment``."""
+        """Check a node's claim that its state includes everything committed at ``timestamp``."""
         committed = self.commit_at(timestamp)
         if applied < committed:
             raise Violation(
                 "fresh",
-                f"node {nid} says that its state is from {timestamp / 1e6:.3f} ms, when {committed} "
-                f"was committed, but it has only applied {applied}",
+                f"Node {nid} claims to be current as of {timestamp / 1e6:.3f} ms, when the commit "
+                f"index was {committed}, but it has only applied {applied}.",
             )
 
     def is_read(self, nid: Nid, applied: Index, committed: Index) -> None:
@@ -354,8 +369,8 @@ class Oracle:
         if applied < committed:
             raise Violation(
                 "I8",
-                f"node {nid} answers a linearizable read at {applied}, but {committed} was already "
-                "committed when the read arrived",
+                f"Node {nid} served a linearizable read at {applied}, but {committed} was already "
+                "committed when the read arrived.",
             )
 
     # Snapshots
@@ -369,7 +384,7 @@ class Oracle:
         if snap.index:
             raise Violation(
                 "safety",
-                f"node {nid} has the snapshot {snap}, which does not match the log",
+                f"Node {nid} has the snapshot {snap}, which does not match the log.",
             )
 
 

@@ -1,11 +1,10 @@
-"""Draws the plan of a run from its seed: the settings, the faults and the tasks, as plain data.
+"""Generate a run's plan from its seed. A plan contains settings, faults and tasks as plain data.
 
-Plans use *swarm testing* (Groce et al., ISSTA 2012): each seed leaves out some kinds of faults and
-favours others.  Runs in which everything happens reach fewer states than runs in which one thing
-happens often.
+Plans use *swarm testing* (Groce et al., ISSTA 2012), in which each seed omits some kinds of faults
+and favors others. Such runs reach more states than runs that mix all kinds evenly.
 
-Any fault or task can be removed from a plan, and the rest is still a plan.  That makes it possible
-to reduce a failure to something readable (``shrink``).
+A plan remains valid if any fault or task is removed, which lets ``shrink`` reduce a failure to a
+readable size.
 """
 
 from random import Random
@@ -23,32 +22,32 @@ LEADER: Final = -1
 """A placeholder machine number for the node that is the leader when the fault occurs."""
 
 FaultKind = Literal[
-    "crash",  # power loss: unsynced writes are kept or lost; restarts after `span`
-    "kill",  # the process ends, the machine stays up
-    "pause",  # the process stops while its inbox fills (SIGSTOP, a long collection, a slow host)
-    "isolate",  # cut off from all others, both ways
-    "deaf",  # receives nothing, but can send
-    "mute",  # receives everything, but cannot send
-    "cut",  # the link between two machines, both ways
+    "crash",  # Power loss, which may drop unsynced writes. The machine restarts after `span`.
+    "kill",  # The process is killed, but the machine stays up.
+    "pause",  # The process freezes while its inbox fills, as with SIGSTOP or a long GC pause.
+    "isolate",  # The machine can neither send nor receive.
+    "drop_inbound",  # The machine can send but not receive.
+    "drop_outbound",  # The machine can receive but not send.
+    "cut",  # The link between two machines fails in both directions.
     "cut_one_way",
-    "split",  # all machines in two groups; `amount` is the mask of one group
-    "maroon",  # cut off together with some others, always a minority
-    "bridge",  # one machine reaches all, the others reach only that one
-    "clog",  # what is sent on a link arrives all at once when the fault ends
-    "slow",  # a link becomes slow by `amount` ms
-    "stall",  # a sync takes as long as the fault lasts
-    "disk_error",  # the next sync fails, and the process ends because of it
-    "full",  # a disk is full
-    "rot",  # entries become unreadable; the machine restarts and notices
-    "wipe",  # a machine gets an empty disk and thus a new node id
-    "clock_jump",  # a clock jumps forward by `amount` ms
-    "clock_stop",  # a clock stops and later continues where it stopped
-    "transfer",  # the operator transfers the leadership
-    "switch",  # the operator changes the engine
-    "grow",  # the operator adds a member
-    "shrink",  # the operator removes a member
-    "swap",  # the operator replaces a member by another machine
-    "snapshot",  # a node takes a snapshot now
+    "split",  # The network splits in two. `amount` is the bit mask of one side.
+    "maroon",  # The machine is partitioned off with a minority of the members.
+    "bridge",  # The other machines can reach this machine, but not each other.
+    "clog",  # A link buffers its messages and delivers them when the fault ends.
+    "slow",  # A link's latency increases by `amount` ms.
+    "stall",  # Disk syncs do not complete until the fault ends.
+    "disk_error",  # The next sync fails, which terminates the process.
+    "full",  # The disk is full.
+    "rot",  # Log entries are corrupted, and the machine restarts.
+    "wipe",  # The machine gets an empty disk and therefore a new node id.
+    "clock_jump",  # The clock jumps forward by `amount` ms.
+    "clock_stop",  # The clock stops, and later resumes from the same value.
+    "transfer",  # The operator transfers leadership.
+    "switch",  # The operator switches the consensus engine.
+    "grow",  # The operator adds a member.
+    "shrink",  # The operator removes a member.
+    "swap",  # The operator replaces a member with another machine.
+    "snapshot",  # The node takes a snapshot immediately.
 ]
 
 _WEIGHTS: Final[dict[FaultKind, int]] = {
@@ -56,8 +55,8 @@ _WEIGHTS: Final[dict[FaultKind, int]] = {
     "kill": 6,
     "pause": 6,
     "isolate": 8,
-    "deaf": 3,
-    "mute": 3,
+    "drop_inbound": 3,
+    "drop_outbound": 3,
     "cut": 4,
     "cut_one_way": 4,
     "split": 5,
@@ -84,8 +83,8 @@ _CHURN: Final[tuple[FaultKind, ...]] = (
     "kill",
     "pause",
     "isolate",
-    "deaf",
-    "mute",
+    "drop_inbound",
+    "drop_outbound",
     "cut",
     "cut_one_way",
     "split",
@@ -95,7 +94,7 @@ _CHURN: Final[tuple[FaultKind, ...]] = (
     "transfer",
     "switch",
 )
-"""Faults that make leaders change."""
+"""The faults that tend to cause leader changes."""
 Pace = Literal["calm", "normal", "churn", "storm"]
 """How often faults occur. In a storm, messages are so slow that elections overlap."""
 PACES: Final[tuple[Pace, ...]] = ("calm", "normal", "normal", "churn", "churn", "storm", "storm")
@@ -110,20 +109,20 @@ TaskKind = Literal[
     "attach",
     "detach",
     "register",
-    "batch",  # many instances in one write, with a session or without
+    "batch",  # Register many instances in one write, with or without a session.
     "deregister",
     "set_health",
-    "read",  # from any node, but never older than what this client has seen
-    "read_stale",  # bounded staleness
+    "read",  # Read from any node, but never go back to an older state.
+    "read_stale",  # Read with bounded staleness.
     "read_linear",
     "put_key",
-    "set_key",  # by a transaction
+    "set_key",  # Write a key in a transaction.
     "cas_key",
     "drop_key",
-    "read_key",  # linearizable
-    "check",  # a health check of an instance is added, reported and removed
-    "hold",  # a lock session is opened and closed, and acquires keys
-    "transact",  # a node, a service, its check and a key in one transaction
+    "read_key",  # Read a key linearizably.
+    "check",  # Add, report or remove a health check.
+    "hold",  # Open or close a lock session, or acquire a key with it.
+    "transact",  # Update a node, a service, a check and a key in one transaction.
 ]
 _TASK_WEIGHTS: Final[dict[TaskKind, int]] = {
     "attach": 4,
@@ -154,7 +153,7 @@ class PlannedFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
     machine: int
     """The number of the affected machine, or ``LEADER``."""
     other: int
-    """A second machine, for kinds that need one; never the same as ``machine``."""
+    """The second machine for faults that involve two. It differs from ``machine`` if possible."""
     span: Ns
     """The duration of the fault."""
     amount: int
@@ -185,7 +184,7 @@ class Setting(msgspec.Struct, frozen=True, gc=False):
     delay_min: Ns
     delay_max: Ns
     tail_ppm: int
-    """How many messages in a million take up to ``tail`` longer."""
+    """The share of messages that get an extra delay of up to ``tail``, in parts per million."""
     tail: Ns
     in_order: bool
     """True if each link delivers messages in order."""
@@ -216,7 +215,7 @@ class Setting(msgspec.Struct, frozen=True, gc=False):
 
 
 class Plan(msgspec.Struct, frozen=True, gc=False):
-    """Everything that defines a run.  Random events during the run follow from the seed."""
+    """The full definition of a run. Random events during the run are derived from the seed."""
 
     seed: int
     setting: Setting
@@ -305,7 +304,7 @@ def _generate_faults(
 
 def _generate_times(rng: Random, horizon: Ns, pace: Pace) -> list[tuple[Ns, Ns]]:
     """Generate the start times and durations of faults, either scattered or back to back."""
-    if pace not in _WILD:  # 10 ms to 1.3 s, most of them short
+    if pace not in _WILD:  # Durations range from 10 ms to 1.3 s, and most are short.
         return [
             (rng.randrange(50 * MS, horizon), int(10 * MS * 2 ** (rng.random() * 7)))
             for _ in range(rng.choice(_COUNTS[pace]))
@@ -313,7 +312,7 @@ def _generate_times(rng: Random, horizon: Ns, pace: Pace) -> list[tuple[Ns, Ns]]
     times: list[tuple[Ns, Ns]] = []
     at, step = 50 * MS, rng.choice((60, 120, 200)) * MS
     while at < horizon:
-        # Some last so long that the cluster has to continue without the machine.
+        # Some faults last long enough that the cluster must continue without the machine.
         times.append((at, int((0.2 + rng.random()) * rng.choice((0.5, 1, 2, 2, 5)) * step)))
         at += 1 + int(rng.random() * 2 * step)
     return times

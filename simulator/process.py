@@ -1,10 +1,10 @@
-"""The software of one simulated node, from its start to its end.
+"""One process of a simulated node, from startup to exit.
 
-The shipped ``Driver`` carries out the steps of the shipped ``Member``, as in a real node.  This
-module provides the driver's environment and the state machine.  Everything that leaves the process
-goes through its ``ProcessEnvironment``, and the oracle checks every step before it is carried out.
+The production ``Driver`` runs the production ``Member``, as in a real node. This module provides
+the driver's environment and the state machine. All output goes through ``ProcessEnvironment``, and
+the oracle checks each step before it is executed.
 
-All times here are those of the machine's own clock.  Nothing here survives the process.
+All times come from the machine's local clock. No state in this module survives a restart.
 """
 
 from collections.abc import Callable
@@ -45,7 +45,9 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
 
 DIGEST_EVERY = 16
+"""States are compared after this many entries, because dumping the catalog each time is slow."""
 CUT_OFF: Ns = 1000 * MS
+"""A node counts as partitioned after this long without a quorum, which is several elections."""
 CHANGES: RequestId = -(1 << 60)
 """Request ids from this value downward are epoch changes, not reads."""
 _encoder = msgspec.msgpack.Encoder()
@@ -67,7 +69,7 @@ class ProcessEnvironment(Protocol):
         ...
 
     def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
-        """Call a function after a delay, if this process still runs then."""
+        """Call a function after a delay, unless the process has exited by then."""
         ...
 
     @property
@@ -114,7 +116,7 @@ class WatchedMember(Member):
 
 
 class Process:
-    """One process: a member, its driver, a replica and the requests of clients."""
+    """A node process, with its member, driver, replica and pending client requests."""
 
     def __init__(
         self,
@@ -145,7 +147,7 @@ class Process:
         self.is_publishing = False
         """True while one entry's changes are being sent to watchers, without coalescing."""
         self.name = name
-        self.is_stopping = False  # a simulated process only crashes
+        self.is_stopping = False  # A simulated process never shuts down gracefully.
         self.now = now
         """The time on the machine's clock."""
         self._timers = VirtualTimers(lambda: self.now, self._call_later)
@@ -167,7 +169,7 @@ class Process:
         self.rounds = LinearizableReads(self.barrier, self._timers)
         self._pending_reads: dict[
             RequestId, Index
-        ] = {}  # reads, with the commit index at their start
+        ] = {}  # The commit index at the start of each pending read.
         self.requests = Requests(self, oracle, marks, environment.reply)
         self.member = WatchedMember(
             nid,
@@ -200,7 +202,7 @@ class Process:
     # Input
 
     def at(self, now: Ns) -> Member:
-        """Set the time and return the member for an input; the caller then calls ``run``."""
+        """Set the time and return the member. The caller must call ``run`` after its input."""
         self.now = now
         return self.member
 
@@ -300,7 +302,7 @@ class Process:
         self._environment.send_snapshot(nid, index)
 
     def load(self, snap: SnapshotMeta) -> None:
-        """Start to load a snapshot."""
+        """Start loading a snapshot."""
         self._environment.load(snap.index)
 
     def loaded(self, now: Ns, catalog: Catalog) -> None:
@@ -314,7 +316,7 @@ class Process:
         self.driver.loaded(now, catalog.revision)
 
     def moved(self, status: MemberStatus) -> None:
-        """Report a change of role, leader or epoch."""
+        """Check a change of role, leader or epoch with the oracle, and report it."""
         if status.role == "leader":
             self._oracle.leads(self.nid, status.ballot)
         if status.epoch.number:
@@ -365,7 +367,7 @@ class Process:
 
         self._environment.call_later(delay, do)
 
-    # What ``Liveness`` needs to know
+    # The interface that Liveness uses
 
     def now_ns(self) -> Ns:
         """Return the current local time."""
@@ -383,9 +385,9 @@ class Process:
 
     def move_clients(self) -> None:
         """Only count the event, because simulated clients fail over on their own."""
-        self._marks.hit("clients told to move")
+        self._marks.hit("clients redirected")
 
-    # The log, as ``WriteQueue`` sees it
+    # The log interface that WriteQueue uses
 
     @property
     def is_busy(self) -> bool:
@@ -418,7 +420,7 @@ class Process:
     # The state machine
 
     def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
-        """Apply a batch."""
+        """Apply a committed batch, notify watchers, and check its effects with the oracle."""
         oracle, replica = self._oracle, self._replica
         oracle.applies(self.history, index, payload)
         applied = replica.committed(index, payload, request_id)
@@ -443,7 +445,7 @@ class Process:
         if self.is_taking_snapshot or index <= self._snapshot_at:
             return False
         if index > self.member.status.durable:
-            self._marks.hit("snapshot waits for the disk")
+            self._marks.hit("snapshot waited for a sync")
             return False
         data = b"".join(dump(self.catalog))
         self._oracle.effects.state(self.nid, index, data)

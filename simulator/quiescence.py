@@ -11,7 +11,7 @@ from simulator.oracle import Oracle
 
 
 def leaders(machines: Iterable[Machine], oracle: Oracle) -> int:
-    """Count the machines that lead in the newest epoch."""
+    """Count the machines that are leaders in the newest epoch."""
     number = oracle.epoch.number
     return sum(
         machine.process.member.status.role == "leader"
@@ -25,32 +25,32 @@ def pending_requests(machines: Iterable[Machine]) -> str:
     """Describe a node that still has pending client requests, or return "" if none has."""
     for machine in machines:
         if machine.process is not None and machine.process.requests.waiting:
-            return f"{machine.name} owes {machine.process.requests.waiting} answers to clients"
+            return f"{machine.name} has {machine.process.requests.waiting} pending client requests"
     return ""
 
 
-def reason_for_unrest(
+def unconverged_reason(
     machines: list[Machine], clients: Iterable[SimulatedClient], oracle: Oracle
 ) -> str:
     """Return the reason that the cluster has not converged, or "" if it has."""
     commit, epoch = oracle.commit, oracle.epoch
     for client in clients:
         if not client.is_idle:
-            return f"client {client.id} waits for an answer"
+            return f"client {client.id} is waiting for a response"
     leading = leaders(machines, oracle)
     if leading != 1:
-        return f"{leading} nodes lead"
+        return f"there are {leading} leaders"
     for machine in machines:
         process = machine.process
         if process is None:
             if machine.is_gone:
                 continue
-            return f"{machine.name} does not run"
+            return f"{machine.name} is not running"
         status = process.member.status
         if process.applied < commit:
-            return f"{machine.name} has applied {process.applied} of {commit}"
+            return f"{machine.name} has applied {process.applied} of {commit} entries"
         if status.epoch.number != epoch.number or not status.started:
             return f"{machine.name} is not in epoch {epoch.number}"
         if process.history.pending:
-            return f"{machine.name} owes {len(process.history.pending)} answers"
+            return f"{machine.name} has {len(process.history.pending)} pending proposals or reads"
     return ""

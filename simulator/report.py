@@ -7,15 +7,16 @@ from simulator.run import Outcome
 from simulator.trace import text
 
 LINES_MAX = 400
+"""Maximum events in a report. Only the last ones are shown, since they lead up to the failure."""
 
 
 def format_run(plan: Plan, outcome: Outcome) -> str:
     """Return the event log of a run as text."""
     setting, failure = plan.setting, outcome.failure
     head = (
-        f"seed {plan.seed}, {setting.engine}: {setting.members} members, {setting.spares} spares, "
-        f"{len(plan.faults)} faults, {len(plan.tasks)} calls, the faults stop at "
-        f"{plan.horizon // MS} ms"
+        f"Seed {plan.seed} ({setting.engine}) has {setting.members} members, {setting.spares} "
+        f"spares, {len(plan.faults)} faults and {len(plan.tasks)} requests. The faults stop at "
+        f"{plan.horizon // MS} ms."
     )
     parts = [
         head,
@@ -34,7 +35,7 @@ def format_run(plan: Plan, outcome: Outcome) -> str:
 def picture(plan: Plan, outcome: Outcome) -> str:
     """Return a run's history and cluster events as an HTML page."""
     failure = outcome.failure
-    what = "at rest" if failure is None else f"{failure.invariant}: {failure.what}"
+    what = "converged" if failure is None else f"{failure.invariant}: {failure.what}"
     return draw(
         f"seed {plan.seed}, {plan.setting.engine}: {what}",
         outcome.history,

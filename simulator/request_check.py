@@ -18,7 +18,7 @@ class ProcessHistory(msgspec.Struct):
     handed: Index
     """The index of the last entry that the member has delivered."""
     applied: Index
-    """The last batch that was applied, or the snapshot that the process started from."""
+    """The index of the last applied batch, or of the snapshot that the process loaded."""
     seq: int = 0
     pending: dict[RequestId, bytes] = {}
     """The payloads of pending proposals by request id. Pending reads have an empty payload."""
@@ -29,7 +29,7 @@ class RequestCheck:
 
     def __init__(self, shadow: list[Entry]) -> None:
         self._shadow = shadow
-        self._commits_left: dict[bytes, int] = {}  # how often each payload may still be committed
+        self._commits_left: dict[bytes, int] = {}  # The remaining allowed commits per payload.
 
     def on_request(
         self, history: ProcessHistory, request_id: RequestId, payload: bytes = b""
@@ -48,20 +48,21 @@ class RequestCheck:
             is_known = payload and done.index <= len(self._shadow)
             if is_known and bytes(self._shadow[done.index - 1].payload) != payload:
                 raise Violation(
-                    "G4", f"node {history.nid} answers {done}, but another entry is there"
+                    "G4",
+                    f"Node {history.nid} reported {done}, but a different entry is at that index.",
                 )
 
     def spend(self, payload: bytes, index: Index) -> None:
-        """Record that a payload is at ``index``, or will never be in the log if it is 0."""
+        """Use up one proposal of a payload, which committed at ``index`` or failed if it is 0."""
         commits_left = self._commits_left.get(payload)
         if commits_left is None:
             return
         if commits_left == 0:
             raise Violation(
                 "G4",
-                f"a proposal was refused or lost, but it is in the log (entry {index})"
+                f"Entry {index} contains a proposal that was reported as refused or lost."
                 if index
-                else "a proposal is in the log, but was answered with refused or lost",
+                else "A proposal that is in the log was reported as refused or lost.",
             )
         self._commits_left[payload] = commits_left - 1
 
@@ -73,8 +74,8 @@ class RequestCheck:
         if index < committed:
             raise Violation(
                 "I8",
-                f"node {history.nid} confirms a linearizable read at {index}, but {committed} was "
-                "already committed when the read arrived",
+                f"Node {history.nid} confirmed a linearizable read at {index}, but {committed} "
+                "was already committed when the read arrived.",
             )
 
     def fails_read(self, history: ProcessHistory, request_id: RequestId) -> None:
@@ -86,6 +87,6 @@ def _completed(history: ProcessHistory, request_id: RequestId) -> bytes:
     payload = history.pending.pop(request_id, None)
     if payload is None:
         raise Violation(
-            "G4", f"node {history.nid} answers token {request_id} twice, or without a request"
+            "G4", f"Node {history.nid} completed request {request_id}, which was not pending."
         )
     return payload

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class WaitingRead(msgspec.Struct, frozen=True, gc=False):
-    """A read that waits until the state includes an index."""
+    """A read that is waiting for the node to apply a log index."""
 
     request: Request
     index: Index
@@ -48,7 +48,7 @@ class Requests:
         return len(self._requests) + self._reading + len(self._parked)
 
     def take(self, request: Request) -> None:
-        """Handle a request."""
+        """Start handling a client's read or write request."""
         process = self._process
         match request.kind:
             case "read":
@@ -135,7 +135,7 @@ class LinearRead:
 
 
 def outcome_text(request: Request, outcome: Outcome) -> str:
-    """Return the outcome of a command as a word."""
+    """Return a command's error code, "no" for a failed compare-and-set, or "ok"."""
     if isinstance(outcome, Refused):
         return outcome.code
     return "no" if request.kind == "cas_key" and not outcome else "ok"

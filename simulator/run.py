@@ -18,14 +18,15 @@ from simulator.violation import Violation
 from simulator.world import World
 from waypost.errors import WaypostError
 
-REFEREE_EVERY: Final = 16
+SLOW_CHECK_EVERY: Final = 16
 """One seed in this many also runs the slow checker that does not trust log indexes."""
-REFEREE_STEPS: Final = 50_000
+SLOW_CHECK_STEPS: Final = 50_000
+"""The step limit for the slow checker, so that one hard history cannot dominate the run time."""
 DRIFT_SHARE: Final = 20
 """The clock that measures staleness may drift by one part in this number."""
 
 
-# The log messages of simulated nodes would only repeat the story of the run.
+# Silence the simulated nodes, because their log messages would duplicate the event log.
 logging.getLogger("waypost.server").addHandler(logging.NullHandler())
 
 
@@ -72,7 +73,7 @@ def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
     except Violation as violation:
         failure = Failure(violation.invariant, violation.what)
     except (AssertionError, WaypostError, LookupError, TypeError, ValueError) as error:
-        # No exception of a node may end its process: every one is a failure of the run.
+        # A node should never raise an exception, so any exception fails the run.
         failure = Failure(f"raised {type(error).__name__}", str(error), traceback.format_exc())
     else:
         history = world.history()
@@ -112,9 +113,11 @@ def _check_history(plan: Plan, world: World, history: list[Operation]) -> Failur
         reads = [op for op in history if op.kind == "resolve" and op.stale is not None]
         slack = 500 * MS // DRIFT_SHARE
         verdicts.append(("staleness", check_staleness(history, reads, slack=slack)))
-    if plan.seed % REFEREE_EVERY == 0:
+    if plan.seed % SLOW_CHECK_EVERY == 0:
         exact = [op for op in history if op.stale == 0]
-        verdicts.append(("linearizable", check_linearizable(model, exact, steps_max=REFEREE_STEPS)))
+        verdicts.append(
+            ("linearizable", check_linearizable(model, exact, steps_max=SLOW_CHECK_STEPS))
+        )
     for name, verdict in verdicts:
         if verdict.outcome == "unknown":
             world.marks.hit("checker undecided")

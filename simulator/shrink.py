@@ -1,8 +1,8 @@
 """Shrink a failing plan to the parts that cause the failure.
 
-Irrelevant settings are simplified first. Faults and tasks are then removed as long as the same
-invariant fails (delta debugging). Random events derive from the seed, so a smaller plan may run
-differently. It is kept whenever the same invariant fails.
+Irrelevant settings are simplified first. Faults and tasks are then removed by delta debugging.
+Random events derive from the seed, so a smaller plan may run differently. The smaller plan is
+accepted as long as it violates the same invariant.
 """
 
 from collections.abc import Callable
@@ -17,6 +17,7 @@ from simulator.run import Outcome, run_plan
 from waypost._consensus.core.contract import Ns
 
 ATTEMPTS_MAX: Final = 120
+"""Maximum plans to try. Each attempt is a full run, so this limits the time to report a failure."""
 
 
 def shrink(plan: Plan, invariant: str, *, attempts: int = ATTEMPTS_MAX) -> tuple[Plan, Outcome]:
@@ -34,7 +35,7 @@ def shrink(plan: Plan, invariant: str, *, attempts: int = ATTEMPTS_MAX) -> tuple
         best[:] = [(candidate, outcome)]
         return True
 
-    assert fails(plan), "nothing to shrink: the plan does not fail"
+    assert fails(plan), "The plan does not fail, so it cannot be shrunk."
     fails(_until(plan, best[0][1].virtual_ns))
     for simpler in _simpler(plan.setting):
         fails(_with(best[0][0], setting=simpler(best[0][0].setting)))

@@ -1,9 +1,9 @@
 """A deterministic in-memory disk that can simulate power loss and I/O errors.
 
 It follows the ALICE model (Pillai et al., OSDI 2014) with 512-byte sectors. On power loss, each
-unsynced sector is independently kept, lost or torn at a multiple of 8 bytes. Each file name change
-since the last ``sync_names`` is independently kept or lost. After a failed ``sync``, the unsynced
-sectors remain readable but are never written (ATC 2020).
+unsynced sector is independently preserved, lost or torn at a multiple of 8 bytes. Each file name
+change since the last ``sync_names`` is independently preserved or lost. After a failed ``sync``,
+the unsynced sectors remain readable but are never written (ATC 2020).
 
 All random decisions come from the function passed to ``crash``.
 """
@@ -28,11 +28,11 @@ class _Inode:
     """A file's cached content, durable content and dirty sectors."""
 
     def __init__(self, size: int) -> None:
-        self.data = bytearray()  # as far as written; zeros follow up to size
+        self.data = bytearray()  # The bytes written so far. The rest of the file is zeros.
         self.size = size
         self.durable = bytearray()
         self.durable_size = 0
-        self.unsynced: dict[int, None] = {}  # sector numbers; insertion order, so repeatable
+        self.unsynced: dict[int, None] = {}  # Sector numbers, in a deterministic order.
         self.size_is_synced = False
 
     def read(self, offset: int, size: int) -> bytes:
@@ -82,10 +82,11 @@ class _Inode:
 
 
 class SimDisk:
-    """A ``Disk`` in memory.
+    """An in-memory implementation of ``Disk``.
 
-    ``before`` is called with the operation and the name before every call, to delay it, count it or
-    raise.  ``capacity`` limits the bytes of all files together; beyond it, calls raise ``ENOSPC``.
+    ``before`` is called with the operation and file name before each call, so that a test can
+    delay, count or fail it. ``capacity`` limits the total size of all files in bytes. A call that
+    would exceed it fails with ``ENOSPC``.
     """
 
     def __init__(self, *, capacity: int | None = None) -> None:
@@ -96,7 +97,7 @@ class SimDisk:
         self._durable: dict[str, _Inode] = {}
         self._open: dict[File, tuple[str, _Inode]] = {}
         self._next_file = 1
-        self._faults: list[tuple[str, int, int]] = []  # verb, calls to go, errno
+        self._faults: list[tuple[str, int, int]] = []  # (operation, calls left, errno)
         self._calls_left: int | None = None
 
     # Controls for tests
@@ -141,21 +142,21 @@ class SimDisk:
         return len(self._open)
 
     def peek(self, name: str) -> bytes:
-        """Return all bytes of a file, as reads return them."""
+        """Return the current contents of a file, without counting a call or injecting faults."""
         inode = self._inodes[name]
         return inode.read(0, inode.size)
 
     def damage(self, name: str, offset: int, data: bytes) -> None:
-        """Overwrite bytes on the medium."""
+        """Corrupt a file by overwriting both its cached and its durable bytes."""
         inode = self._inodes[name]
         _put(inode.data, offset, data)
         _put(inode.durable, offset, data)
 
     def flip(self, name: str, offset: int, mask: int = 1) -> None:
-        """Flip bits of one byte on the medium."""
+        """Corrupt a file by flipping the ``mask`` bits of one byte."""
         self.damage(name, offset, bytes((self.peek(name)[offset] ^ mask,)))
 
-    # The operations of ``Disk``
+    # The Disk interface
 
     def names(self) -> list[str]:
         self._call("names", "")
@@ -240,7 +241,7 @@ class SimDisk:
 
 
 def _put(target: bytearray, offset: int, data: bytes) -> None:
-    """Write into a bytearray, and extend it if necessary."""
+    """Write into a bytearray, extending it if necessary."""
     if len(target) < offset:
         target.extend(bytes(offset - len(target)))
     target[offset : offset + len(data)] = data

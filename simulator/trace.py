@@ -45,10 +45,10 @@ class Trace:
 
     @property
     def digest(self) -> str:
-        """The hash of everything so far."""
+        """The hash of all events so far."""
         return self._hash.hexdigest()
 
 
 def text(lines: list[Line]) -> str:
-    """Format the lines for reading."""
+    """Format event log lines as text with timestamps."""
     return "\n".join(f"{line.at / 1e6:10.3f} ms  {line.what}" for line in lines)

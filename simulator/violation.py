@@ -2,7 +2,7 @@
 
 
 class Violation(AssertionError):
-    """An invariant did not hold.  Only the simulator raises and handles this error."""
+    """Raised when an invariant is violated. Only the simulator raises and catches it."""
 
     def __init__(self, invariant: str, what: str) -> None:
         super().__init__(f"{invariant}: {what}")

@@ -1,8 +1,8 @@
-"""Clients that watch services through the shipped ``Watches`` and record what they receive.
+"""Simulated clients that watch services through the production ``Watches`` and record the events.
 
-A watcher moves between nodes and resumes from its last revision. It also pauses, as a client with
-a full buffer does. Its connection is not simulated: a watch stream is ordered and reliable until it
-ends, and a move has the same effect as a broken connection.
+A watcher moves between nodes and resumes from its last revision. It also pauses, like a client with
+a full buffer. Its connection is not simulated, because a watch stream is ordered and reliable until
+it ends, and a move has the same effect as a broken connection.
 """
 
 from random import Random
@@ -19,7 +19,10 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher
 
 WATCHERS_EVERY: Final = 40 * MS
-"""Shorter than an election, so that watchers also move while nodes are behind."""
+"""Interval between watcher actions.
+
+It is shorter than an election, so watchers also move while nodes are lagging.
+"""
 WATCHED: Final = (ALL, "svc-0", "batch-0", "checked-0")
 """All services, and one service of each kind that the workload changes."""
 
@@ -51,7 +54,7 @@ class SimulatedWatcher:
             self.catch_up()
 
     def catch_up(self) -> None:
-        """Resume reading, and have the node declare how far the stream is complete."""
+        """Resume reading, and request a bookmark from the node."""
         self.is_slow = False
         if self._watch is not None:
             process, watcher = self._watch
@@ -89,9 +92,11 @@ class SimulatedWatcher:
             self.histories.append(WatchHistory("a client", self._service, since, (), revision))
 
     def _advance(self, revision: int) -> int:
-        """Move to a revision, and return the previous one."""
+        """Advance to a revision and return the previous one."""
         since, self._revision = self._revision, revision
         if revision < since:
             watched = self._service or "all services"
-            raise Violation("watch", f"the watch of {watched} went back from {since} to {revision}")
+            raise Violation(
+                "watch", f"The watch of {watched} went back from revision {since} to {revision}."
+            )
         return since

@@ -31,7 +31,7 @@ from simulator.network_messages import (
 from simulator.operator import EVERY, Operator
 from simulator.oracle import Oracle
 from simulator.plan import MS, Plan, Task, stream
-from simulator.quiescence import leaders, pending_requests, reason_for_unrest
+from simulator.quiescence import leaders, pending_requests, unconverged_reason
 from simulator.trace import Trace
 from simulator.violation import Violation
 from simulator.watchers import WATCHED, WATCHERS_EVERY, SimulatedWatcher
@@ -47,13 +47,17 @@ from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT
 Call = Callable[[Ns], None]
 
 ELECTION: Ns = 150 * MS
-# Election timeouts may have grown during the faults, and a candidate waits for up to twice as long.
+"""The minimum election timeout. The other simulated delays are chosen relative to it."""
+# Deadlines for electing a leader and for converging after the faults stop. Election timeouts may
+# have grown during the faults, and a candidate waits up to twice its timeout.
 LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
 REST_WITHIN: Ns = 6 * LONGEST * ELECTION
 PATIENT_EVERY = 8
 """One run in this many also waits for responses to abandoned requests."""
 RESPONSE_DEADLINE_NS: Ns = HOLD_NS + 2 * RESPONSE_TIMEOUT_NS
-LOOK_EVERY: Ns = 10 * MS
+"""Deadline for responding to an abandoned request. It covers the hold time and two timeouts."""
+CHECK_EVERY: Ns = 10 * MS
+"""Interval between convergence checks, which sets the resolution of the measured time."""
 STEPS_MAX = 200_000
 """A run that exceeds this many steps is considered livelocked."""
 
@@ -77,7 +81,7 @@ class World:
         self._machine_of_node: dict[Nid, int] = {}
         self._rng = stream(seed, "world")
         self._is_over = False
-        # What a node says about its freshness assumes that clocks only drift.
+        # Freshness claims assume that clocks may drift but never stop.
         self._clocks_keep_time = all(fault.kind != "clock_stop" for fault in plan.faults)
         self._survivors: list[Machine] = []
         self.network = Network(setting, stream(seed, "network"), self._deliver)
@@ -171,7 +175,7 @@ class World:
             self.now, _, what = heapq.heappop(events)
             what(self.now)
             if self.trace.steps > STEPS_MAX:
-                raise Violation("rest", f"more than {STEPS_MAX} steps")
+                raise Violation("rest", f"The run exceeded {STEPS_MAX} steps.")
         for watcher in self.watchers:
             watcher.catch_up()
         self._compare()
@@ -189,7 +193,7 @@ class World:
             self.network.send(self.now, source, home, parcel)
 
     def name_of(self, nid: Nid) -> str:
-        """Return the name of a node; "" if it no longer exists."""
+        """Return the name of a node, or "" if it no longer exists."""
         home = self._machine_of_node.get(nid)
         return "" if home is None else self.machines[home].name
 
@@ -221,7 +225,7 @@ class World:
         self.call(at, arrive)
 
     def machine_of(self, nid: Nid) -> int | None:
-        """Return the machine of a node; None if the node no longer exists."""
+        """Return the machine of a node, or None if the node no longer exists."""
         return self._machine_of_node.get(nid)
 
     # The machines
@@ -235,13 +239,13 @@ class World:
         machine.is_gone = False
 
     def start(self, machine: Machine) -> None:
-        """Start a machine.  If it cannot start on its disk, it becomes a new node."""
+        """Start a machine. If its disk is too damaged, start it as a new node."""
         if machine.is_up or machine.is_gone:
             return
         self.log_event(f"{machine.name} starts as node {machine.nid}")
         if not machine.start():
             if not may_lose(self, machine):
-                raise Violation("recovery", f"{machine.name} cannot start from its disk")
+                raise Violation("recovery", f"{machine.name} cannot start from its disk.")
             self.oracle.lost(machine.nid)
             self.new_node(machine)
             machine.start()
@@ -263,13 +267,13 @@ class World:
             self.call(self.now + 2 * MS, connect)
 
     def ended(self, machine: Machine) -> None:
-        """Refuse connections to a machine whose process has ended.  Most other nodes notice."""
+        """Report a process exit to most of the other nodes, as a refused connection."""
         there = machine.number
         seeing = [other.number for other in self.machines if self._rng.random() < 0.8]
         self.refuse_links([(here, there) for here in seeing if here != there])
 
     def refuse_links(self, links: Iterable[Link]) -> None:
-        """Refuse connections on these links, as an ended process or a firewall does."""
+        """Refuse connections on these links, as happens after a process exit or at a firewall."""
         for here, there in links:
             if self.network.is_cut(here, there) or self.network.is_cut(there, here):
                 continue
@@ -281,7 +285,7 @@ class World:
     def retired(self, machine: Machine) -> None:
         """Stop a removed node. Its machine returns later as a new node."""
         self.log_event(f"{machine.name} was removed and stops")
-        self.marks.hit("removed node ended")
+        self.marks.hit("removed node stopped")
         machine.end(power=False)
         machine.is_gone = True
 
@@ -294,7 +298,7 @@ class World:
         self.call(self.now + 100 * MS, return_as_another)
 
     def status_changed(self, machine: Machine, status: MemberStatus) -> None:
-        """Note a change of role, leader or epoch."""
+        """Count and log a change of role, leader or epoch."""
         self.marks.hit(f"{status.epoch.engine} {status.role}")
         self.log_event(
             f"{machine.name} is {status.role} in {_ballot(status)}, commit {status.commit}, epoch "
@@ -322,10 +326,10 @@ class World:
     # The second phase
 
     def _heal(self, now: Ns) -> None:
-        """Stop the faults and repair everything, or a majority."""
+        """Stop the faults, and repair either all machines or a quorum."""
         self._survivors = self._choose_survivors()
         chosen = " ".join(machine.name for machine in self._survivors)
-        self.log_event(f"the faults stop; {chosen} must come to rest")
+        self.log_event(f"the faults stop, and {chosen} must converge")
         self.network.calm()
         self.operator.drop_changes()
         for machine in self.machines:
@@ -356,7 +360,7 @@ class World:
         )
         self.clients.append(probe)
         probe.start()
-        self.call(now + LOOK_EVERY, self._check_rest)
+        self.call(now + CHECK_EVERY, self._check_rest)
 
     def _is_sealing(self) -> bool:
         """Return True if a Seal may still commit, so the next epoch may need any machine."""
@@ -374,18 +378,18 @@ class World:
         if self.plan.setting.heals == "all" or oracle.commit < epoch.first or self._is_sealing():
             return living
         members = [m for m in living if m.nid in epoch.members and not oracle.nodes[m.nid].has_lost]
-        if self._rng.random() < 0.6:  # the present leader must be replaced
+        if self._rng.random() < 0.6:  # Exclude the current leader to force an election.
             members.sort(key=lambda machine: machine is self.operator.leader())
         core = members[: len(epoch.members) // 2 + 1]
         return core if 2 * len(core) > len(epoch.members) else living
 
     def _disable_others(self) -> None:
         """Keep the remaining machines down, stalled or partly partitioned until the end."""
-        self.marks.hit("heals a core only")
+        self.marks.hit("only a quorum repaired")
         for machine in self.machines:
             if machine in self._survivors:
                 continue
-            fault = self._rng.choice(("down", "down", "stalled", "one way", "one way"))
+            fault = self._rng.choice(("down", "down", "stalled", "partitioned", "partitioned"))
             self.log_event(f"{machine.name} stays {fault}")
             if fault == "down":
                 machine.end(power=False)
@@ -396,7 +400,7 @@ class World:
                 machine.stalled_until = FOREVER
                 continue
             for other in self._survivors:
-                # A machine that can talk in one direction only may disturb, but cannot help.
+                # A machine with a one-way link can disrupt the cluster but cannot help it.
                 here, there = machine.number, other.number
                 links = [(here, there), (there, here)]
                 self.network.cut_links(self._rng.choice((links, links[:1], links[1:])))
@@ -404,7 +408,7 @@ class World:
     def _check_rest(self, now: Ns) -> None:
         """Check whether the cluster has converged."""
         since = now - self.plan.horizon
-        why = reason_for_unrest(self._survivors, self.clients, self.oracle)
+        why = unconverged_reason(self._survivors, self.clients, self.oracle)
         if not why:
             self.rest = self.rest or since
             owed = pending_requests(self._survivors) if self.plan.seed % PATIENT_EVERY == 0 else ""
@@ -412,15 +416,15 @@ class World:
                 self._is_over = True
                 return
             if since > self.rest + RESPONSE_DEADLINE_NS:
-                raise Violation("response", f"{since // MS} ms after the faults stopped, {owed}")
+                raise Violation("response", f"{since // MS} ms after the faults stopped, {owed}.")
         leading = leaders(self._survivors, self.oracle)
         if since > LEADER_WITHIN and leading != 1:
             raise Violation(
-                "rest", f"{since // MS} ms after the faults stopped, {leading} nodes lead"
+                "rest", f"{since // MS} ms after the faults stopped, there are {leading} leaders."
             )
         if since > REST_WITHIN and not self.rest:
-            raise Violation("rest", f"{since // MS} ms after the faults stopped: {why}")
-        self.call(now + LOOK_EVERY, self._check_rest)
+            raise Violation("rest", f"{since // MS} ms after the faults stopped, {why}.")
+        self.call(now + CHECK_EVERY, self._check_rest)
 
     # The end
 
@@ -432,8 +436,8 @@ class World:
                 data = b"".join(dump(process.catalog))
                 self.oracle.effects.state(machine.nid, process.applied, data)
         self.marks.hit("entries committed", self.oracle.commit)
-        self.marks.hit("epochs begun", self.oracle.epoch.number - 1)
-        self.trace.add(self.now, f"at rest: {self.oracle.commit} entries")
+        self.marks.hit("epochs started", self.oracle.epoch.number - 1)
+        self.trace.add(self.now, f"the cluster converged with {self.oracle.commit} entries")
 
     def history(self) -> list[Operation]:
         """Return the client history, resolving writes of unknown outcome from the log."""

@@ -21,6 +21,7 @@ T = TypeVar("T")
 Fails = Callable[[Sequence[Operation]], bool]
 
 ATTEMPTS_MAX: Final = 2_000
+"""Maximum subsets that ``ddmin`` tests. Each test reruns a checker, so this limits the run time."""
 
 
 def ddmin(
@@ -49,7 +50,7 @@ def ddmin(
 
 def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
     """Return the smallest failing history found. ``operations`` must fail."""
-    assert fails(operations), "nothing to minimise: the history does not fail"
+    assert fails(operations), "The history does not fail, so it cannot be minimized."
     retained = _cut(operations, fails)
     names = sorted({name for operation in retained for name in _instances(operation)})
     needed = ddmin(names, lambda some: fails(_only(retained, some)))
@@ -60,7 +61,7 @@ def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
 
 
 def until(operations: Sequence[Operation], timestamp: int) -> list[Operation]:
-    """Return the operations called by ``moment``, without any later responses."""
+    """Return the operations called by ``timestamp``, without any later responses."""
     return [
         op
         if op.back is not None and op.back <= timestamp
@@ -85,7 +86,7 @@ def _cut(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
 
 
 def _instances(operation: Operation) -> list[str]:
-    """Return the instances that an operation names, by service and id."""
+    """Return the instances that an operation refers to, as "service id" strings."""
     if operation.kind in ("register", "deregister", "health"):
         return [f"{operation.key} {operation.args[0]}"]
     if isinstance(operation.result, tuple):

@@ -35,18 +35,18 @@ class Model(Protocol[S]):
 
 
 class ServicesModel:
-    """The instances of one service.
+    """A sequential specification of one service, with these operations and responses:
 
         register(id, value)        ok
         deregister(id)             ok, or unknown
         health(id, health)         ok, or unknown
-        resolve()                  every instance, sorted by id
-        resolve("passing")         those that are passing or warning
+        resolve()                  all instances, sorted by id
+        resolve("passing")         the instances that are passing or warning
 
-    ``value`` is something that the registration wrote, such as a port; different values make a
-    history more telling.  A new instance is passing.  Registering an instance again makes it
-    passing, unless it is draining.  No answer about one instance depends on another one, so a
-    history from which an instance is removed everywhere is still a history.
+    ``value`` is a registered attribute such as a port. Unique values make writes distinguishable.
+    A new instance is passing. Registering an instance again resets it to passing, unless it
+    is draining. Instances are independent, so removing one instance from a valid history leaves a
+    valid history.
     """
 
     initial: Instances = ()
@@ -78,7 +78,7 @@ class ServicesModel:
             return None
         if kind == "deregister":
             return state[:at] + state[at + 1 :]
-        assert kind == "health", f"a service knows no {kind!r}"
+        assert kind == "health", f"Unknown service operation {kind!r}."
         return (*state[:at], (name, held[1], operation.args[1]), *state[at + 1 :])
 
 
@@ -98,7 +98,7 @@ class Counter:
         """Return the state after the operation, or None if its response is impossible."""
         if operation.kind == "read":
             return state if operation.result == state else None
-        assert operation.kind == "add", f"a counter knows no {operation.kind!r}"
+        assert operation.kind == "add", f"Unknown counter operation {operation.kind!r}."
         after = state + int(operation.args[0])
         return after if operation.back is None or operation.result == after else None
 
@@ -120,7 +120,7 @@ class Cell:
             case "write":
                 return operation.args[0] if operation.result in (None, OK) else None
             case _:
-                assert operation.kind == "cas", f"a cell knows no {operation.kind!r}"
+                assert operation.kind == "cas", f"Unknown cell operation {operation.kind!r}."
                 fits = state == operation.args[0]
                 if operation.back is not None and fits != (operation.result == OK):
                     return None
@@ -144,7 +144,7 @@ class RegistryModel:
         """Apply the operation with ``Cell`` for a key or ``ServicesModel`` for a service."""
         if operation.kind in ("write", "cas", "read"):
             return self._cell.step(state if isinstance(state, str) else "", operation)
-        assert not isinstance(state, str), f"{operation.key} is a key, not a service"
+        assert not isinstance(state, str), f"{operation.key} is a key, not a service."
         return self._services.step(state, operation)
 
 

@@ -26,7 +26,10 @@ def check_monotonic(operations: Iterable[Operation]) -> Verdict:
         for operation in some:
             highest = returns.highest_by(operation.call - 1)
             if highest is not None and highest.index > _index(operation):
-                why = f"went back: after {text(highest.operation)}, {text(operation)}"
+                why = (
+                    f"A client went back to an older state. It ran {text(highest.operation)} "
+                    f"and then {text(operation)}."
+                )
                 return Verdict("violation", why, (highest.operation, operation))
     return OK
 
@@ -43,24 +46,27 @@ def check_staleness(
         if read.stale is None or read.back is None:
             continue
         if read.index is None:
-            return Verdict("violation", "it came back without an index", (read,))
+            return Verdict("violation", "The operation returned without a log index.", (read,))
         highest = returns.highest_by(read.call - read.stale - slack - 1)
         if highest is not None and highest.index > read.index:
             why = (
-                f"too old: {text(read)} may be {read.stale / 1e6:g} ms old, and misses "
-                f"{text(highest.operation)}"
+                f"The read {text(read)} is too old. Its staleness limit is {read.stale / 1e6:g} "
+                f"ms, but it does not reflect {text(highest.operation)}."
             )
             return Verdict("violation", why, (highest.operation, read))
     return OK
 
 
 def check_once(applied: Iterable[tuple[str, int, Index]]) -> Verdict:
-    """Check that no request, by client and number, took effect at two indexes of the log."""
+    """Check that no request took effect twice, given (client, number, log index) tuples."""
     first: dict[tuple[str, int], Index] = {}
     for client, number, index in applied:
         before = first.setdefault((client, number), index)
         if before != index:
-            why = f"twice: request {number} of client {client} took effect at {before} and {index}"
+            why = (
+                f"Request {number} of client {client} took effect twice, at indexes {before} "
+                f"and {index}."
+            )
             return Verdict("violation", why)
     return OK
 
@@ -84,7 +90,7 @@ class _Returns:
         self._highest = list(accumulate(known, _higher))
 
     def highest_by(self, timestamp: Ns) -> _Highest | None:
-        """Return the operation with the highest index that returned by ``moment``, if any."""
+        """Return the operation with the highest index that returned by ``timestamp``, if any."""
         count = bisect_right(self._times, timestamp)
         return _Highest(self._highest[count - 1]) if count else None
 
@@ -94,10 +100,10 @@ def _higher(one: Operation, other: Operation) -> Operation:
 
 
 def _index(operation: Operation) -> Index:
-    assert operation.index is not None, f"no index: {text(operation)}"
+    assert operation.index is not None, f"The operation has no log index: {text(operation)}"
     return operation.index
 
 
 def _back(operation: Operation) -> Ns:
-    assert operation.back is not None, f"never came back: {text(operation)}"
+    assert operation.back is not None, f"The operation never returned: {text(operation)}"
     return operation.back

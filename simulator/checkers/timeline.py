@@ -20,6 +20,7 @@ _BAR: Final = 22
 _LEFT: Final = 110
 _TOP: Final = 40
 _LABEL_CHARS_MAX: Final = 40
+"""Maximum length of a bar's label, which keeps the bars narrow. The tooltip has the full text."""
 _NUMBER_CHARS: Final = 5
 _PIXELS_PER_CHAR: Final = 6.8
 
@@ -72,8 +73,8 @@ def draw(
     return (
         f"<!doctype html><html lang=en><meta charset=utf-8><title>{escape(title)}</title>"
         f"<style>{_STYLE}</style><h1>{escape(title)}</h1>{verdict_text}"
-        f"<p>{len(operations)} operations. Blue reads, green writes, red cannot be; a number is "
-        "the place in the longest order found. Hover for times."
+        f"<p>{len(operations)} operations. Reads are blue, writes are green, and impossible "
+        "operations are red. Numbers show the longest valid order found. Hover to see the times."
         f'<div class=frame><svg width="{width}" height="{height}" '
         f'xmlns="http://www.w3.org/2000/svg"><defs><linearGradient id="fade">'
         '<stop offset="0" stop-color="#e9e2c0"/><stop offset="1" stop-color="#e9e2c000"/>'

@@ -55,7 +55,7 @@ def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdi
     if len(watched.events) < len(due):
         missing = due[len(watched.events)]
         return _violation(
-            watched, f"claims to be complete up to {watched.upto}, but never reported {missing}"
+            watched, f"claimed to be complete up to {watched.upto}, but never reported {missing}"
         )
     return OK
 
@@ -82,5 +82,5 @@ def _wrong(
 
 
 def _violation(watched: WatchHistory[E], what: str) -> Verdict:
-    whole = f"{watched.key or 'everything'} since {watched.since}"
-    return Verdict("violation", f"watch: {watched.client}, watching {whole}, {what}")
+    whole = f"{watched.key or 'all services'} from revision {watched.since}"
+    return Verdict("violation", f"The watch of {whole} by {watched.client} {what}.")

@@ -26,6 +26,7 @@ from simulator.checkers.operations import Operation, Verdict, by_key, text
 S = TypeVar("S", bound=Hashable)
 
 STEPS_MAX: Final = 2_000_000
+"""The default step limit. It keeps an exponential search from hanging a test."""
 
 
 def check_linearizable(
@@ -47,11 +48,11 @@ def check_linearizable(
 
 
 class _Search(Generic[S]):
-    """The events of one key in a linked list, and the search for an order.
+    """The search for a valid order of one key's operations, using a linked list of events.
 
-    Event ``2 n + 1`` is the call of operation ``n``, ``2 n + 2`` is its return, and 0 is the head.
-    The return of an operation that never returned is not in the list.  Operations are numbered in
-    the order of their calls.
+    Operations are numbered in call order. Event ``2n + 1`` is the call of operation ``n``, event
+    ``2n + 2`` is its return, and 0 is the list head. An operation that never returned has no return
+    event.
     """
 
     def __init__(self, model: Model[S], operations: Iterable[Operation]) -> None:
@@ -74,7 +75,7 @@ class _Search(Generic[S]):
         self._due = sum(op.back is not None for op in ops)
 
     def run(self, steps_max: int) -> Verdict:
-        """Search for an order."""
+        """Search for a valid order, using at most ``steps_max`` steps."""
         model, ops, reads, following = self._model, self._ops, self._reads, self._next
         step = model.step
         seen: set[tuple[int, S]] = set()
@@ -87,7 +88,7 @@ class _Search(Generic[S]):
                 number = event >> 1
                 steps += 1
                 if steps > steps_max:
-                    why = f"undecided after {steps_max} steps"
+                    why = f"The search was inconclusive after {steps_max} steps."
                     return Verdict("unknown", why, order=self._named(longest), steps=steps - 1)
                 after = step(state, ops[number])
                 if after is not None:
@@ -140,7 +141,7 @@ class _Search(Generic[S]):
         return tuple(self._ops[number] for number in order)
 
     def _no_order(self, longest: list[int], steps: int) -> Verdict:
-        """Report that there is no order, and name the first return that does not fit."""
+        """Return a violation that blames the first operation missing from the longest order."""
         placed = set(longest)
         left = [
             (op.back, n)
@@ -148,7 +149,7 @@ class _Search(Generic[S]):
             if n not in placed and op.back is not None
         ]
         culprit = self._ops[min(left)[1]]
-        why = f"no order explains it; the longest ends before {text(culprit)}"
+        why = f"No valid order exists. The longest valid prefix ends before {text(culprit)}."
         return Verdict("violation", why, (culprit,), self._named(longest), steps)
 
 

@@ -35,7 +35,7 @@ def check_witness(model: Model[S], operations: Iterable[Operation]) -> Verdict:
         if index is None:
             if operation.back is None:
                 continue  # The operation was never observed.
-            return Verdict("violation", "it came back without an index", (operation,))
+            return Verdict("violation", "The operation returned without a log index.", (operation,))
         if reads(operation):
             if operation.back is not None:
                 rows.append((index, FOREVER, operation.call, number, operation))
@@ -61,8 +61,8 @@ def _check_real_time(ordered: Sequence[Operation]) -> Verdict | None:
             assert later is not None
             return Verdict(
                 "violation",
-                f"real time: {text(later)} returned before {text(operation)} was called, and "
-                "comes after it in the log",
+                f"The log violates real-time order. {text(later)} returned before "
+                f"{text(operation)} was called, but follows it in the log.",
                 (later, operation),
                 steps=len(ordered),
             )
@@ -99,8 +99,8 @@ def _replay(model: Model[S], ordered: Sequence[Operation]) -> Verdict:
         if not after:
             return _impossible(operation, previous, before, at)
         if not is_read(operation):
-            if previous is not None and _stand_at_one_place(previous, operation):
-                why = f"two writes are at {operation.index}, place {operation.place}"
+            if previous is not None and _share_position(previous, operation):
+                why = f"Two writes share index {operation.index} and position {operation.place}."
                 return Verdict("violation", why, (previous, operation), steps=at)
             last[key] = operation
         states[key] = after
@@ -108,7 +108,7 @@ def _replay(model: Model[S], ordered: Sequence[Operation]) -> Verdict:
     return Verdict("ok", steps=count)
 
 
-def _stand_at_one_place(one: Operation, other: Operation) -> bool:
+def _share_position(one: Operation, other: Operation) -> bool:
     return (one.index, one.place) == (other.index, other.place)
 
 
@@ -123,12 +123,12 @@ def _end_of_index(model: Model[S], ordered: Sequence[Operation], at: int) -> int
 def _in_any_order(
     model: Model[S], before: tuple[S, ...], group: Sequence[Operation]
 ) -> tuple[Verdict | None, tuple[S, ...]]:
-    """Return all states that some order of the group leads to, or a verdict if there is none."""
+    """Return (None, reachable states) over all orders of the group, or a verdict on failure."""
 
     if len(group) > UNPLACED_MAX:
         why = (
-            f"{len(group)} writes of {group[0].key!r} at index {group[0].index} have no place: at "
-            f"most {UNPLACED_MAX} are put in order by trying"
+            f"{len(group)} writes to {group[0].key!r} at index {group[0].index} have unknown "
+            f"positions, but the checker can order at most {UNPLACED_MAX}."
         )
         return Verdict("unknown", why, tuple(group)), ()
     reached: dict[int, dict[S, None]] = {0: dict.fromkeys(before)}
@@ -145,7 +145,7 @@ def _in_any_order(
         reached = following
     states = tuple(reached.get((1 << len(group)) - 1, ()))
     if not states:
-        why = f"meaning: no order of the writes at index {group[0].index} gives what they answered"
+        why = f"No order of the writes at index {group[0].index} produces their responses."
         return Verdict("violation", why, tuple(group)), ()
     return None, states
 
@@ -155,5 +155,5 @@ def _impossible(
 ) -> Verdict:
     known = " or ".join(map(repr, states[:3]))
     culprits = (operation,) if last is None else (last, operation)
-    why = f"meaning: {text(operation)} is impossible: at that index the state was {known}"
+    why = f"{text(operation)} is impossible, because the state at that index was {known}."
     return Verdict("violation", why, culprits, steps=steps)
