@@ -1,13 +1,18 @@
 """Waypost: a service registry and discovery system.
 
-    async with waypost.connect() as registry:              # or ``with``, for blocking code
-        async with registry.register("orders", port=8080):     # a provider
+Use ``connect`` with ``async with``, or with a plain ``with`` in blocking code::
+
+    async with waypost.connect() as registry:
+        # A provider registers an instance.
+        async with registry.register("orders", port=8080):
             ...
-        orders = registry.service("orders")                     # a consumer: a live local view
+
+        # A consumer picks an instance from a live, local view.
+        orders = registry.service("orders")
         async with orders.call() as instance:
             ...
 
-``ServiceRegistry``, ``ServiceProvider`` and ``ServiceConsumer`` are the same in the plainest form.
+``ServiceRegistry``, ``ServiceProvider`` and ``ServiceConsumer`` offer a simpler, URL-based API.
 
 Names are imported on first use, which keeps ``import waypost`` fast. ``__init__.pyi`` declares them
 for type checkers.
@@ -93,7 +98,7 @@ _HOMES = {
     "ServiceProvider": "waypost.simple",
     "ServiceRegistry": "waypost.simple",
 }
-# Not in __all__, because "from waypost import *" would need all of their libraries.
+# These are left out of __all__, or "from waypost import *" would require all of their libraries.
 _INTEGRATIONS = (
     "aiohttp",
     "asgi",
@@ -118,7 +123,7 @@ def __getattr__(name: str) -> object:
         try:
             return import_module(f"waypost.integrations.{name}")
         except ModuleNotFoundError as error:
-            error.add_note(f"waypost.{name} needs it: install Waypost with its extra [{name}]")
+            error.add_note(f"To use waypost.{name}, install Waypost with the [{name}] extra.")
             raise
     if name not in _HOMES:
         raise AttributeError(f"module 'waypost' has no attribute {name!r}")

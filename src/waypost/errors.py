@@ -1,31 +1,33 @@
-"""Every error that Waypost raises, named by what the caller can do about it.
+"""The exceptions that Waypost raises, grouped by how to handle them.
+
+::
 
     WaypostError
-    ├── Invalid            the request is wrong: names the field, the limit and the remedy
-    ├── Rejected           the request is valid, but the catalog refuses it; a retry will not help
-    │   ├── UnknownService     no instance of that service is registered
-    │   ├── UnknownInstance    the service has no instance with that id
-    │   ├── UnknownCheck       the instance or node has no check with that id
-    │   ├── UnknownNode        no node of that name is registered
-    │   ├── UnknownSession     the session has ended; open a new one and register again
-    │   ├── UnknownLockSession the lock session has ended; open a new one and acquire again
-    │   ├── Superseded         a newer incarnation has this id; the older one must stop
-    │   └── TooOld             a repeated write whose outcome is no longer known
-    ├── NoInstance         no instance can be picked; the message says why
-    ├── Denied             the token is known, and its identity may not do this
-    ├── Unavailable        the registry cannot answer now; a retry may help
-    │   ├── CutOff             this node cannot reach a majority; another node may: ask there
-    │   ├── Unauthenticated    the registry wants a token, or another one than it got
-    │   ├── Overloaded         the registry sheds load; retry after the given time
-    │   ├── ReadOnly           the disk is full or failing: reads work, writes are refused
-    │   ├── TooStale           the answer would be older than the caller allows
-    │   └── TimedOut           the outcome is unknown: the change may still be applied
-    ├── ProtocolViolation  the other side does not speak the protocol; the connection is closed
-    ├── CorruptData        files on disk are damaged and a single node cannot repair them
-    └── StorageFailed      the disk refused a write: the process must end, and its restart recovers
+    ├── Invalid                The request is malformed or exceeds a limit.
+    ├── Rejected               The request is valid but was refused. Do not retry.
+    │   ├── UnknownService     The service has no registered instances.
+    │   ├── UnknownInstance    The service has no instance with this id.
+    │   ├── UnknownCheck       The instance or node has no check with this id.
+    │   ├── UnknownNode        No node with this name is registered.
+    │   ├── UnknownSession     The session has expired.
+    │   ├── UnknownLockSession The lock session has expired.
+    │   ├── Superseded         Another process has registered the same id.
+    │   └── TooOld             The outcome of a retried write is no longer known.
+    ├── NoInstance             No instance can be picked.
+    ├── Denied                 The token lacks the required grant.
+    ├── Unavailable            The registry cannot respond now. A retry may succeed.
+    │   ├── CutOff             The node has lost quorum. Try another node.
+    │   ├── Unauthenticated    The token is missing or invalid.
+    │   ├── Overloaded         The registry is shedding load.
+    │   ├── ReadOnly           The disk is full or failing, so writes are rejected.
+    │   ├── TooStale           The available data is older than requested.
+    │   └── TimedOut           No response arrived. A write may still be applied.
+    ├── ProtocolViolation      The peer violated the protocol.
+    ├── CorruptData            Data files are damaged.
+    └── StorageFailed          A disk write failed, and the process must restart.
 
-Each class has a stable, machine-readable ``code`` and says whether the same request may be sent
-again (``retryable``).  Our own mistakes are caught by ``assert``, which stays on in production.
+Each class has a stable, machine-readable ``code`` and a ``retryable`` flag. Internal bugs are
+caught by ``assert`` statements, which stay enabled in production.
 """
 
 from collections.abc import Iterable
@@ -59,7 +61,13 @@ __all__ = [
 
 
 class WaypostError(Exception):
-    """The base of all errors; catch it to catch everything that Waypost raises."""
+    """The base class of all Waypost errors.
+
+    Attributes:
+        code: A stable, machine-readable identifier of the error class.
+        retryable: Whether the same request may succeed if it is sent again.
+        message: A human-readable description of the problem.
+    """
 
     code: ClassVar[str] = "error"
     retryable: ClassVar[bool] = False
@@ -70,7 +78,11 @@ class WaypostError(Exception):
 
 
 class Invalid(WaypostError):
-    """The request is wrong; the message names the field, the limit and the remedy."""
+    """The request is malformed or exceeds a limit.
+
+    Attributes:
+        field: The name of the invalid field or argument, or "" if no single field is at fault.
+    """
 
     code = "invalid"
 
@@ -80,93 +92,100 @@ class Invalid(WaypostError):
 
 
 class Rejected(WaypostError):
-    """The request is valid, but the catalog refuses it."""
+    """The request is valid, but the registry refused it. Retrying will not help."""
 
     code = "rejected"
 
 
 class UnknownService(Rejected):
-    """No instance of that service is registered."""
+    """The service has no registered instances."""
 
     code = "unknown-service"
 
 
 class UnknownInstance(Rejected):
-    """The service has no instance with that id."""
+    """The service has no instance with the given id."""
 
     code = "unknown-instance"
 
 
 class UnknownCheck(Rejected):
-    """The instance or node has no check with that id."""
+    """The instance or node has no health check with the given id."""
 
     code = "unknown-check"
 
 
 class UnknownNode(Rejected):
-    """No node of that name is registered, and none of that name has checks."""
+    """No node with the given name is registered or has health checks."""
 
     code = "unknown-node"
 
 
 class UnknownSession(Rejected):
-    """The session has ended or never existed: open a new one and register again."""
+    """The session has expired or never existed. Open a new session and register again."""
 
     code = "unknown-session"
 
 
 class UnknownLockSession(Rejected):
-    """The lock session has ended or never existed: open a new one and acquire again."""
+    """The lock session has expired or never existed. Create a new one and reacquire the lock."""
 
     code = "unknown-holder"
 
 
 class Superseded(Rejected):
-    """A newer incarnation has this id."""
+    """Another process has registered the same instance id with a newer incarnation."""
 
     code = "superseded"
 
 
 class TooOld(Rejected):
-    """The outcome of a repeated write is no longer known: read the state, do not repeat it."""
+    """A write was retried so late that the registry no longer knows its outcome.
+
+    Read the current state instead of retrying again.
+    """
 
     code = "too-old"
 
 
 class NoInstance(WaypostError):
-    """No instance can be picked: none is registered, none is healthy, or all are drained."""
+    """No instance can be picked, because none is registered, none is healthy or all are drained."""
 
     code = "no-instance"
 
 
 class Denied(WaypostError):
-    """The identity may not do this: a grant is missing."""
+    """The client's identity lacks the grant that this operation requires."""
 
     code = "denied"
 
 
 class Unavailable(WaypostError):
-    """The registry cannot answer now."""
+    """The registry is unreachable or cannot handle the request now. A retry may succeed."""
 
     code = "unavailable"
     retryable = True
 
 
 class CutOff(Unavailable):
-    """This node cannot reach a majority.  Clients receive it as ``Unavailable``."""
+    """The node has lost quorum. Clients receive this error as ``Unavailable``."""
 
 
 class Unauthenticated(Unavailable):
-    """The registry wants a token, or does not know the one that it got.
+    """The registry requires a token, or does not recognize the token that was sent.
 
-    A client keeps what it knew, and goes on asking: somebody may put a new token into its file.
+    The client keeps its cached data and continues to retry, because its token file may be updated.
     """
 
     code = "unauthenticated"
 
 
 class Overloaded(Unavailable):
-    """The registry sheds load; ``retry_after`` is in seconds."""
+    """The registry is shedding load.
+
+    Attributes:
+        retry_after: How long to wait before retrying, in seconds.
+    """
 
     code = "overloaded"
 
@@ -176,37 +195,37 @@ class Overloaded(Unavailable):
 
 
 class ReadOnly(Unavailable):
-    """The disk is full or failing: reads work, writes are refused."""
+    """The registry's disk is full or failing. Reads still work, but writes are rejected."""
 
     code = "read-only"
 
 
 class TooStale(Unavailable):
-    """The available answer is older than the caller allows."""
+    """The available data is older than the request allows."""
 
     code = "too-stale"
 
 
 class TimedOut(Unavailable):
-    """The outcome is unknown: the change may still be applied."""
+    """No response arrived in time. If the request was a write, it may still be applied."""
 
     code = "timed-out"
 
 
 class ProtocolViolation(WaypostError):
-    """The other side violated the protocol; the connection is closed."""
+    """The peer violated the protocol, and the connection was closed."""
 
     code = "protocol-violation"
 
 
 class CorruptData(WaypostError):
-    """Files cannot be read: they are damaged or newer than this version.  The message says more."""
+    """Data files are damaged, or were written by a newer version of Waypost."""
 
     code = "corrupt-data"
 
 
 class StorageFailed(WaypostError):
-    """The disk refused a write or a sync.  Only a restart can tell what it holds now."""
+    """A disk write or fsync failed. The process must restart to recover the on-disk state."""
 
     code = "storage-failed"
 
@@ -235,7 +254,7 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
         ProtocolViolation,
     )
 }
-"""The errors that are sent to clients, by the code that stands for them."""
+"""The error classes that can be sent to clients, keyed by error code."""
 
 
 def did_you_mean(given: str, known: Iterable[str]) -> str:

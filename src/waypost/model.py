@@ -1,17 +1,17 @@
-"""The values of the registry: services, instances, their health, and changes to them.
+"""The data model of the registry: services, instances, health and changes.
 
-An ``Instance`` is what a provider declares about itself.  A ``Record`` adds what the registry knows
-about it: its health, since when and why, and the session that keeps it registered.  Both are
-immutable, and a change creates a new record.  The catalog, the history, a snapshot that is being
-written and every answer can therefore share one record without copies and without locks.
+An ``Instance`` holds the data that a provider registers. A ``Record`` adds the state that the
+registry maintains, such as the health and the owning session. Both are immutable, so the catalog,
+the history, snapshots and responses can share a record without copies or locks.
 
-An instance is identified by ``(service, id)``.  Service names are looked up without regard to case
-and shown as they were registered: ``Orders`` and ``orders`` are one service.  Any text without
-control characters can be a name, but only DNS labels work with every door.  A namespace can precede
-the label, as in ``team-a/orders``; ``orders.team-a`` is the same name in DNS order.
+An instance is identified by ``(service, id)``. Service names are case-insensitive but are displayed
+as they were registered, so ``Orders`` and ``orders`` are the same service. A name can be any text
+without control characters, but only DNS labels work with every API. A name may have a namespace, as
+in ``team-a/orders``, which can also be written in DNS order as ``orders.team-a``.
 
-This module has no clock and no I/O.  All limits are defined here.  ``validate_instance`` checks
-them where an instance enters the registry, and the code behind it does not check again.
+This module performs no I/O and reads no clock. It defines the limits on instances.
+``validate_instance`` enforces them when an instance enters the registry, and later code relies on
+that.
 """
 
 import re
@@ -39,52 +39,70 @@ __all__ = [
 ]
 
 ServiceName = str
-"""A service name as ``validate_service`` returns it: the same for every way to write the name."""
+"""A service name in canonical form, as returned by ``validate_service``."""
 InstanceId = str
 InstanceKey = tuple[ServiceName, InstanceId]
-"""Which instance it is, over all of its incarnations."""
+"""The identity of an instance, which stays the same across incarnations."""
 SessionId = str
 Revision = int
-"""The log index of a change.  It only grows, over all services, and a watch can resume from it."""
+"""The log index of a change. Revisions increase across all services, and watches resume from them.
+"""
 Attachment = NewType("Attachment", int)
-"""The number of one attach of a session.  The latest attach fences all earlier ones.
+"""A number assigned each time a session attaches to a connection.
 
-Compare attachments of the same session only.  They are drawn like incarnations, which run ahead of
-the revision when one write registers many instances.
+The latest attachment fences off all earlier attachments. Only compare attachments of the same
+session. They are allocated like incarnations, so they can exceed the revision when one write
+registers many instances.
 """
 
 Health = Literal["starting", "passing", "warning", "critical", "draining"]
+"""The health state of an instance. Only "passing" and "warning" instances receive calls."""
 HEALTHS: tuple[Health, ...] = ("starting", "passing", "warning", "critical", "draining")
 ChangeKind = Literal["up", "changed", "down"]
+"""Whether an instance was added ("up"), modified ("changed") or removed ("down")."""
 Source = Literal["leader", "follower", "cache", "disk"]
+"""The origin of a result: a registry node, or the client's in-memory or on-disk cache."""
 
 ID_CHARS_MAX = 128
+"""The maximum length of an instance id. A generated id with a typical host name fits easily."""
 HOST_CHARS_MAX = 253
+"""The maximum length of a host, which is that of a DNS name (RFC 1035)."""
 TEXT_CHARS_MAX = 253
+"""The maximum length of a zone, version, node name or metadata key. Any DNS name fits."""
 META_PAIRS_MAX = 64
+"""The maximum number of metadata pairs per instance. Consul has the same limit."""
 META_VALUE_CHARS_MAX = 512
+"""The maximum length of a metadata value. Consul has the same limit."""
 NOTES_KEY = "consul"
-"""Key in ``meta`` for what a door keeps and no field here holds.  The limits do not apply to it."""
+"""The ``meta`` key for Consul fields that ``Instance`` lacks. It is exempt from the limits."""
 NACOS_NAME_KEY = "nacos.service"
-"""Key in ``meta`` for a service's name in Nacos.  With it, only the total size is limited."""
+"""The ``meta`` key for the Nacos service name. If present, only the total size is limited."""
 NACOS_ALIAS_KEY = "nacos.alias"
-"""Key in ``meta`` for another service, under whose name Nacos' clients find the instance."""
+"""The ``meta`` key for a second service name under which Nacos clients find the instance."""
 NACOS_META_CHARS_MAX = META_PAIRS_MAX * META_VALUE_CHARS_MAX
+"""The total metadata size of a Nacos instance, which matches the limits for other instances."""
 SITE_KEY = "waypost-site"
-"""Key in ``meta`` with which a node marks the instances of another site."""
+"""The ``meta`` key that holds the site name of an instance from another site."""
 AS_OF_KEY = "waypost-site-as-of"
-"""While the link to that site is down: when it was last heard, in milliseconds of Unix time."""
+"""The ``meta`` key for the last contact with a disconnected site, in Unix milliseconds."""
 AT_SITE = "\0"
-"""Joins a service and a site where a protocol names them apart.  No service has it in its name."""
+"""The separator that joins a service name and a site name. Service names cannot contain it."""
 WEIGHT_MAX = 65_535
+"""The largest weight, which fits the 16-bit weight field of a DNS SRV record."""
 WHY_CHARS_MAX = 512
+"""The maximum length of a health reason. It is short because every watcher receives it."""
 TTL_MS_MIN = 500
+"""The shortest lease. With less, an ordinary pause or a lost packet would evict an instance."""
 TTL_MS_MAX = 24 * 3600 * 1000
+"""The longest lease. An instance that needs more should be registered as permanent."""
 TTL_MS_DEFAULT = 10_000
+"""The default lease. It outlasts brief stalls, but removes a hung provider within seconds."""
 GRACE_MS_DEFAULT = 2_000
+"""The default time that a session survives a broken connection, which is enough to fail over."""
 INSTANCES_PER_SERVICE_MAX = 100_000
+"""The maximum number of instances per service, which stops a runaway provider."""
 NO_PORT = 1
-"""Stands for "no port" where a protocol allows instances without one (1 is tcpmux, unused)."""
+"""The port stored for an instance that has none. Port 1 belongs to the obsolete tcpmux service."""
 
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd]")
@@ -94,115 +112,158 @@ _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 _match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
 
-# Values that many instances share are validated once: a lookup costs a quarter of a validation.
+# Values that many instances share are cached, because a lookup is four times faster than
+# validation.
 _valid_services: dict[str, ServiceName] = {}
 _CACHED_NAMES = 4_096
+"""The size at which a validation cache is cleared, so that clients cannot exhaust memory."""
 _CACHED_NAME_CHARS = 256
-"""Longer values are validated each time, so that they do not fill the memory."""
+"""The longest service name that is cached. Longer names would make the cache too large."""
 _valid_hosts: set[str] = set()
 _valid_texts: set[str] = {""}
 _valid_keys: set[str] = set()
 
 
 class Instance(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One running copy of a service, as its provider declares it."""
+    """One running copy of a service, as registered by its provider.
+
+    Attributes:
+        service: The service name, in canonical (lowercase) form once registered.
+        id: The instance id, which is unique within the service.
+        host: The host name or IP address that consumers connect to.
+        port: The port that consumers connect to.
+        weight: The share of traffic relative to other instances. A weight of 0 drains the instance,
+            and None means that no weight was set.
+        zone: The availability zone of the instance.
+        version: The version of the software that the instance runs.
+        tags: Labels that consumers can filter by.
+        meta: Key-value pairs that consumers can read and filter by.
+        ports: Additional ports by name, such as ``{"metrics": 9100}``.
+        incarnation: A number that increases whenever another process takes over the id. Registering
+            with 0 makes the registry assign a new incarnation.
+        node: The machine or agent that hosts the instance, if any. The node's health checks also
+            apply to the instance.
+        name: The service name as it was registered, such as "Orders", or "" if it equals
+            ``service``.
+    """
 
     service: ServiceName
     id: InstanceId
     host: str
     port: int
     weight: float | None = None
-    """Share of the traffic relative to the other instances.  0 drains it; None means unknown."""
     zone: str = ""
     version: str = ""
     tags: tuple[str, ...] = ()
     meta: dict[str, str] = {}
     ports: dict[str, int] = {}
-    """Further ports by name, such as ``{"metrics": 9100}``."""
     incarnation: int = 0
-    """Grows each time another process takes over the id.  0 asks the registry for a new one."""
     node: str = ""
-    """The machine or agent that it runs on, if any.  The health checks of that node apply to it."""
     name: str = ""
-    """The service's name as it was registered, if that differs from ``service``: ``Orders``."""
 
     @property
     def shown_service(self) -> str:
-        """The service's name as it was registered."""
+        """The service name with the capitalization that it was registered with."""
         return self.name or self.service
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An instance and what the registry knows about it."""
+    """An instance together with the state that the registry maintains for it.
+
+    Attributes:
+        instance: The instance as registered by its provider.
+        health: The current health state.
+        since_ms: The cluster time at which ``health`` last changed, in milliseconds.
+        why: The reason for the current health state, or "".
+        suspect: Whether the provider has lost its connection but has not been evicted yet. A
+            suspect instance is used only if no other instance is available.
+        session: The session that keeps the instance registered, or "" for a permanent instance.
+        revision: The revision of the latest change, in the log of the instance's own site.
+    """
 
     instance: Instance
     health: Health
     since_ms: int
-    """Cluster time, in milliseconds, since which ``health`` has its present value."""
     why: str
     suspect: bool
-    """Its connection was lost and its lease has not expired: used only if no other one is left."""
     session: SessionId
-    """The session that keeps it registered; empty if only a deregistration removes it."""
     revision: Revision
-    """The revision of its latest change, in the log of its own site."""
 
     @property
     def site(self) -> str:
-        """The site where it is registered; empty if that is the one that was asked."""
+        """The site where the instance is registered, or "" for the local site."""
         return self.instance.meta.get(SITE_KEY, "")
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One change of one instance, as a watch reports it."""
+    """A change to one instance, as reported by a watch.
+
+    Attributes:
+        revision: The revision of the change.
+        kind: Whether the instance was added ("up"), modified ("changed") or removed ("down").
+        record: The record after the change. For "down", this is the last record, with the reason
+            for the removal in ``why``.
+        at_ms: The cluster time of the change, in milliseconds, or 0 if it is unknown.
+        by: The identity that made the change. It is empty unless the watcher has permission to
+            operate the service.
+    """
 
     revision: Revision
     kind: ChangeKind
     record: Record
-    """The record after the change.  For ``down``, the last record, with the reason in ``why``."""
     at_ms: int
-    """Cluster time of the change, in milliseconds."""
     by: str = ""
-    """The identity that made it.  Only a watcher who may operate the service is told."""
 
 
 class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How busy one process of an instance has been since its last report."""
+    """The load on one process of an instance since its previous report.
+
+    Attributes:
+        service: The service name.
+        id: The instance id.
+        completed: The number of requests that succeeded.
+        failed: The number of requests that failed.
+        open_s: The total time that requests were in progress, in seconds, including requests that
+            have not finished yet.
+        open: The number of requests that are currently running or queued. Model servers report only
+            this field.
+        process: A number that distinguishes the worker processes of an instance.
+    """
 
     service: ServiceName
     id: InstanceId
     completed: int = 0
-    """Requests that it has answered without failing."""
     failed: int = 0
     open_s: float = 0.0
-    """The seconds for which requests were open, added up; those that still are count, too."""
     open: float = 0.0
-    """Requests that run or wait now.  Model servers tell nothing else."""
     process: int = 0
-    """Tells the workers of one instance apart."""
 
 
 HealthFilter = Literal["resolvable", "any"] | Health
+"""A health state to match, "resolvable" for the usable instances, or "any" for all."""
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Which instances of a service to return; by default, those that a consumer should use.
+    """A filter for the instances of a service. An instance must meet all conditions.
 
-    An instance must meet all conditions.
+    Attributes:
+        health: The health state to match. The default, "resolvable", matches the healthy instances,
+            or the suspect ones if none is healthy. "any" matches all.
+        tags: Tags that an instance must all have.
+        zone: The required zone, or "" for any zone.
+        version: The required version, or "" for any version.
+        meta: Pairs that an instance's metadata must all contain.
     """
 
     health: HealthFilter = "resolvable"
-    """``resolvable`` selects like that function; ``any`` returns all instances."""
     tags: tuple[str, ...] = ()
-    """Tags that an instance must have, all of them."""
     zone: str = ""
     version: str = ""
     meta: dict[str, str] = {}
-    """Pairs that an instance must have, all of them."""
 
     @property
     def is_plain(self) -> bool:
-        """Whether it has no conditions, like most queries."""
+        """Whether every field has its default value, which is the common case."""
         return self.health == "resolvable" and not (
             self.tags or self.zone or self.version or self.meta
         )
@@ -212,7 +273,7 @@ PLAIN_QUERY = Query()
 
 
 def is_pickable(record: Record) -> bool:
-    """Whether a consumer may choose this instance for a new call."""
+    """Return True if a consumer may pick this instance for a new call."""
     return (
         record.health in ("passing", "warning")
         and not record.suspect
@@ -221,10 +282,10 @@ def is_pickable(record: Record) -> bool:
 
 
 def resolvable(records: Iterable[Record]) -> list[Record]:
-    """Return the instances that a consumer should use: the pickable ones, or else the suspects.
+    """Return the pickable instances, or the suspect instances if none is pickable.
 
-    A suspect may only have lost its connection to the registry, so it is better than an empty
-    answer when no other instance is left.
+    A suspect instance may only have lost its connection to the registry, so it is better than an
+    empty result.
     """
     records = list(records)
     return [r for r in records if is_pickable(r)] or [
@@ -235,15 +296,14 @@ def resolvable(records: Iterable[Record]) -> list[Record]:
 
 
 def validate_service(name: str) -> ServiceName:
-    """Return the canonical form of a service name; raise ``Invalid`` if it is not a valid name."""
+    """Return the canonical form of a service name, or raise ``Invalid`` if it is malformed."""
     service = _valid_services.get(name)
     if service is not None:
         return service
     if _CONTROL.search(name) or not name.strip(" "):
         raise Invalid(
-            f"service: {_quoted(name)} is not a service name: use any text without control "
-            "characters; letters, digits and inner hyphens suit DNS as well, such as 'orders', or "
-            "'team-a/orders' in a namespace",
+            f"{_quoted(name)} is not a valid service name. Use non-empty text without control "
+            "characters, preferably a DNS label such as 'orders' or 'team-a/orders'.",
             field="service",
         )
     service = written_name(name).lower()
@@ -255,21 +315,21 @@ def validate_service(name: str) -> ServiceName:
 
 
 def registered_name(records: Iterable[Record]) -> str:
-    """Return the name under which a service is listed if its instances wrote it differently.
+    """Return the spelling of the service name that the oldest instance registered.
 
-    The instance that was registered first decides.  Empty if it used the canonical name.
+    The result is "" if that instance used the canonical name.
     """
     return min(records, key=lambda record: record.instance.incarnation).instance.name
 
 
 def written_name(name: str) -> str:
-    """Return a service name as given, except that ``orders.team-a`` becomes ``team-a/orders``."""
+    """Convert ``orders.team-a`` to ``team-a/orders``, and return other names unchanged."""
     found = "." in name and _DOTTED.fullmatch(name)
     return f"{found[2]}/{found[1]}" if found else name
 
 
 def dotted_name(name: str) -> str:
-    """Return a service name in DNS order, for protocols without slashes: ``orders.team-a``."""
+    """Convert ``team-a/orders`` to ``orders.team-a``, for protocols that forbid slashes."""
     if not _NAMESPACED.fullmatch(name):
         return name
     namespace, _, label = name.partition("/")
@@ -280,8 +340,8 @@ def validate_instance_id(instance_id: str) -> None:
     """Raise ``Invalid`` unless the text is a valid instance id."""
     if not _ID.fullmatch(instance_id):
         raise Invalid(
-            f"id: {_quoted(instance_id)} is not an instance id: use 1 to {ID_CHARS_MAX} of "
-            "letters, digits, '.', '_', ':', '@' and '-', starting with a letter or a digit",
+            f"{_quoted(instance_id)} is not a valid instance id. Use 1 to {ID_CHARS_MAX} letters, "
+            "digits, '.', '_', ':', '@' or '-', starting with a letter or digit.",
             field="id",
         )
 
@@ -292,18 +352,20 @@ def validate_host(host: str) -> None:
         return
     address, _, port = host.rpartition(":")
     if "://" in host:
-        what = "is a URL: give its host alone, and its port as the port"
+        what = "is a URL. Pass the host name and the port separately."
     elif port.isdecimal() and address and (":" not in address or address.endswith("]")):
-        what = f"has a port in it: give {address.strip('[]')!r}, and the port as the port"
+        what = (
+            f"includes a port. Pass {address.strip('[]')!r} as the host, and the port separately."
+        )
     elif not _HOST.fullmatch(host) or (":" in host and not _is_ipv6(host)):
         what = (
-            "is neither a host name nor an IP address: give what consumers should connect to, at "
-            f"most {HOST_CHARS_MAX} characters, without a port"
+            "is not a host name or an IP address. Pass the address that consumers connect to, "
+            f"without a port and with at most {HOST_CHARS_MAX} characters."
         )
     else:
         _remember(_valid_hosts, host)
         return
-    raise Invalid(f"host: {_quoted(host)} {what}", field="host")
+    raise Invalid(f"The host {_quoted(host)} {what}", field="host")
 
 
 def _is_ipv6(host: str) -> bool:
@@ -317,10 +379,10 @@ def _is_ipv6(host: str) -> bool:
 
 
 def validate_instance(instance: Instance) -> Instance:
-    """Raise ``Invalid`` unless every field is within its limits.
+    """Validate an instance, and return it with its service name in canonical form.
 
-    The error names the field, the limit and the remedy.  Returns the instance with the canonical
-    name of its service.
+    Raises:
+        Invalid: A field is malformed or exceeds its limit.
     """
     service = _valid_services.get(instance.service) or validate_service(instance.service)
     if service != instance.service:
@@ -330,8 +392,8 @@ def validate_instance(instance: Instance) -> Instance:
         )
     elif instance.name and validate_service(instance.name) != service:
         raise Invalid(
-            f"name: {_quoted(instance.name)} is not another way to write {_quoted(service)}: leave "
-            "it out",
+            f"The name {_quoted(instance.name)} is not a spelling of the service "
+            f"{_quoted(service)}. Omit the name.",
             field="name",
         )
     if _match_id(instance.id) is None:
@@ -340,15 +402,15 @@ def validate_instance(instance: Instance) -> Instance:
         validate_host(instance.host)
     if not 1 <= instance.port <= 65_535:
         raise Invalid(
-            f"port: {instance.port} is outside 1 to 65535: give the port that the service "
-            "listens on",
+            f"The port must be between 1 and 65535, not {instance.port}. Pass the port that the "
+            "service listens on.",
             field="port",
         )
     weight = instance.weight
     if weight is not None and not (0 <= weight <= WEIGHT_MAX):
         raise Invalid(
-            f"weight: {weight} is outside 0 to {WEIGHT_MAX}: give 0 to drain, or leave it out "
-            "when it is unknown",
+            f"The weight must be between 0 and {WEIGHT_MAX}, not {weight}. Use 0 to drain the "
+            "instance, or omit the weight if it is unknown.",
             field="weight",
         )
     if instance.zone not in _valid_texts:
@@ -363,28 +425,30 @@ def validate_instance(instance: Instance) -> Instance:
         _validate_text("node", instance.node)
     if instance.incarnation < 0:
         raise Invalid(
-            f"incarnation: {instance.incarnation} is negative: leave it out to get a new one",
+            f"The incarnation must not be negative, but is {instance.incarnation}. Omit it to get "
+            "a new incarnation.",
             field="incarnation",
         )
     return instance
 
 
 def validate_ttl(ttl_ms: float) -> None:
-    """Raise ``Invalid`` unless a lease may last that long.  0 means no lease."""
+    """Raise ``Invalid`` if a lease duration is out of range. A TTL of 0 means no lease."""
     if ttl_ms != 0 and not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         raise Invalid(
-            f"ttl: {ttl_ms / 1000:g} s is outside {TTL_MS_MIN / 1000:g} s to "
-            f"{TTL_MS_MAX // 3_600_000} h: the default of {TTL_MS_DEFAULT // 1000} s suits most; "
-            "0 registers without a lease",
+            f"The ttl must be between {TTL_MS_MIN / 1000:g} s and {TTL_MS_MAX // 3_600_000} h, "
+            f"not {ttl_ms / 1000:g} s. Use the default of {TTL_MS_DEFAULT // 1000} s, or 0 to "
+            "register without a lease.",
             field="ttl",
         )
 
 
 def validate_why(why: str) -> None:
-    """Raise ``Invalid`` if the reason for a health is too long."""
+    """Raise ``Invalid`` if the reason for a health state is too long."""
     if len(why) > WHY_CHARS_MAX:
         raise Invalid(
-            f"why: {len(why)} characters, at most {WHY_CHARS_MAX}: give its first lines",
+            f"The reason in 'why' has {len(why)} characters, but the limit is {WHY_CHARS_MAX}. "
+            "Shorten it.",
             field="why",
         )
 
@@ -392,7 +456,8 @@ def validate_why(why: str) -> None:
 def _validate_text(field: str, text: str) -> None:
     if len(text) > TEXT_CHARS_MAX or not text.isprintable():
         raise Invalid(
-            f"{field}: {_quoted(text)} must be at most {TEXT_CHARS_MAX} printable characters",
+            f"The {field} {_quoted(text)} is invalid. Use at most {TEXT_CHARS_MAX} printable "
+            "characters.",
             field=field,
         )
     _remember(_valid_texts, text)
@@ -404,8 +469,8 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
         return
     if len(meta) > META_PAIRS_MAX and (count := len(meta) - (NOTES_KEY in meta)) > META_PAIRS_MAX:
         raise Invalid(
-            f"meta: {count} pairs given, at most {META_PAIRS_MAX}: a registry is not a store; "
-            "keep the rest elsewhere and register its address",
+            f"The metadata has {count} pairs, but the limit is {META_PAIRS_MAX}. Store the data "
+            "elsewhere and register only its address.",
             field="meta",
         )
     for key, value in meta.items():
@@ -413,8 +478,8 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
             _validate_meta_key(key)
         if len(value) > META_VALUE_CHARS_MAX and key != NOTES_KEY:
             raise Invalid(
-                f"meta: the value of {_quoted(key)} has {len(value)} characters, at most "
-                f"{META_VALUE_CHARS_MAX}",
+                f"The metadata value for {_quoted(key)} has {len(value)} characters, but the "
+                f"limit is {META_VALUE_CHARS_MAX}. Use a shorter value.",
                 field="meta",
             )
 
@@ -427,8 +492,8 @@ def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
         size += len(key) + len(value)
     if size > NACOS_META_CHARS_MAX:
         raise Invalid(
-            f"meta: {size} characters in all, at most {NACOS_META_CHARS_MAX}: keep the rest "
-            "elsewhere and register its address",
+            f"The metadata has {size} characters in total, but the limit is "
+            f"{NACOS_META_CHARS_MAX}. Store the data elsewhere and register only its address.",
             field="meta",
         )
 
@@ -436,7 +501,8 @@ def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
 def _validate_meta_key(key: str) -> None:
     if not key or len(key) > TEXT_CHARS_MAX or not key.isprintable():
         raise Invalid(
-            f"meta: key {_quoted(key)} must be 1 to {TEXT_CHARS_MAX} printable characters",
+            f"The metadata key {_quoted(key)} is invalid. Use 1 to {TEXT_CHARS_MAX} printable "
+            "characters.",
             field="meta",
         )
     _remember(_valid_keys, key)
@@ -446,7 +512,8 @@ def _validate_ports(ports: Mapping[str, int]) -> None:
     for name, port in ports.items():
         if not name or not 1 <= port <= 65_535:
             raise Invalid(
-                f"ports: {_quoted(name)}: {port} must be a name and a port of 1 to 65535",
+                f"The named port {_quoted(name)}={port} is invalid. Use a non-empty name and a "
+                "port between 1 and 65535.",
                 field="ports",
             )
 

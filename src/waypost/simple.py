@@ -1,17 +1,18 @@
-"""The front page: three plain, blocking classes.
+"""A simple, blocking API that treats a service as a name and a provider as a URL.
+
+In the provider's process::
 
     registry = ServiceRegistry()
     ServiceProvider("orders", "http://127.0.0.1:9001", registry).start()
 
-and, in another process,
+In the consumer's process::
 
     consumer = ServiceConsumer("orders")
     url = consumer.get_service_url()
     print(consumer.call_service(url).text)
 
-A service is a name and a provider is a URL; everything else is decided by defaults.  All three may
-be used by any number of threads.  Whoever needs more (health, drains, watches, asyncio) uses
-``waypost.connect``, which this stands on.
+All three classes are thread-safe. They are built on ``waypost.connect``, which also offers health
+states, draining, watches and asyncio support.
 """
 
 import atexit
@@ -56,13 +57,30 @@ log = logging.getLogger("waypost.client")
 
 PORTS: Final = {"http": 80, "https": 443}
 CHOSEN_MAX: Final = 4096
+"""The number of picked providers that a consumer remembers. It bounds memory as providers change.
+"""
 SCHEME: Final = "scheme"
+"""The metadata key for the scheme of a provider's URL."""
 PATH: Final = "path"
-"""Keys in an instance's meta for what host and port do not say."""
+"""The metadata key for the path of a provider's URL."""
 
 
 class RequestOptions(TypedDict, total=False):
-    """The keyword arguments of ``httpx2.Client.request``, which checks their values."""
+    """The keyword arguments of ``httpx2.Client.request``, which validates their values.
+
+    Attributes:
+        content: The raw request body.
+        data: Form fields to send as the body.
+        files: Files to upload as a multipart body.
+        json: An object to send as a JSON body.
+        params: Query parameters to add to the URL.
+        headers: Request headers.
+        cookies: Cookies to send.
+        auth: Credentials or an authentication handler.
+        follow_redirects: Whether to follow redirects. Defaults to False.
+        timeout: The timeout for each attempt, in seconds or as an ``httpx2.Timeout``.
+        extensions: Low-level request extensions.
+    """
 
     content: Any
     data: Any
@@ -78,7 +96,13 @@ class RequestOptions(TypedDict, total=False):
 
 
 class ServiceRegistry:
-    """A registry: who provides what, and where."""
+    """A blocking, thread-safe client that maps service names to provider URLs.
+
+    Call ``close`` when done, or use the object in a ``with`` statement.
+
+    Attributes:
+        address: The address of the registry, or "" if the default address is used.
+    """
 
     def __init__(
         self,
@@ -87,26 +111,34 @@ class ServiceRegistry:
         embedded: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
-        """Talk to the registry at ``address``, by default at ``$WAYPOST`` or 127.0.0.1:8300.
+        """Create a client, and optionally start a registry in this process.
 
-        With ``embedded`` it runs in this process, in memory, for as long as this object is open;
-        give its ``address`` to the other processes.  ``timeout`` is for how many seconds a call may
-        wait for the registry before it raises ``Unavailable``.
+        Args:
+            address: The address or connection string of the registry. Defaults to ``$WAYPOST``, or
+                to 127.0.0.1:8300 if that variable is not set.
+            embedded: If True, run an in-memory registry in this process until ``close`` is called.
+                Other processes can connect to it at ``self.address``.
+            timeout: How long a call waits for the registry before it raises ``Unavailable``, in
+                seconds.
+
+        Raises:
+            Invalid: An argument is invalid, or both ``address`` and ``embedded`` are set.
+            Rejected: ``embedded`` is set, but the server is not installed or cannot run on this
+                platform.
         """
         self._embedded: ServerThread | None = None
         self.address = address or ""
-        """Where the registry is; empty for the default."""
         if embedded:
             if address is not None:
                 raise Invalid(
-                    "address: an embedded registry has an address of its own: leave it out, or "
-                    "leave out embedded",
+                    "An embedded registry chooses its own address. Pass either address or "
+                    "embedded=True, but not both.",
                     field="address",
                 )
             self._embedded = _start_embedded()
             self.address = self._embedded.server.native_address
             atexit.register(self.close)
-        # What an embedded registry knows ends with it: nothing of it is worth keeping on disk.
+        # An embedded registry's data ends with the process, so don't cache it on disk.
         self._client = connect(
             self.address or None, timeout=timeout, cache_dir=None if embedded else "auto"
         ).blocking()
@@ -127,11 +159,30 @@ class ServiceRegistry:
         checks: Sequence[Check] | None = None,
         wait: float | None = None,
     ) -> None:
-        """Say that ``url`` provides the service, and keep saying so until ``deregister``.
+        """Register ``url`` as an instance of a service.
 
-        It is forgotten when this process ends, however it ends.  Saying it twice changes nothing.
-        While the registry is away, it is said as soon as it can be; with ``wait``, that raises
-        ``Unavailable`` after so many seconds.
+        The instance stays registered until ``deregister`` or ``close`` is called, or until the
+        process exits or crashes. Registering the same URL again has no effect.
+
+        Args:
+            name: The service name, such as "orders" or "team-a/orders".
+            url: The base URL of the provider, such as "http://10.0.0.5:9001/api".
+            weight: The share of traffic relative to other instances, from 0 to 65535, for the
+                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
+                as the average weight.
+            zone: The availability zone of the instance.
+            version: The version of the software that the instance runs.
+            tags: Labels that consumers can filter by.
+            meta: Up to 64 key-value pairs that consumers can read and filter by.
+            checks: Health checks for the registry to run against the instance.
+            wait: How long to wait for an unreachable registry before raising, in seconds. If None,
+                the instance is registered in the background once the registry is back.
+
+        Raises:
+            Invalid: An argument is invalid.
+            Rejected: The registry rejected the instance.
+            Unavailable: The client is closed, or ``wait`` is set and the registry did not
+                acknowledge the instance in time.
         """
         scheme, host, port, path = _taken_apart(url)
         with self._lock:
@@ -151,11 +202,23 @@ class ServiceRegistry:
         )
         with self._lock:
             twin = self._registered.setdefault((name, url), registration)
-        if twin is not registration:  # two threads at once
+        if twin is not registration:  # Another thread registered the URL first.
             registration.deregister()
 
     def deregister(self, name: str, url: str) -> None:
-        """Say that ``url`` no longer provides the service, whoever registered it."""
+        """Remove ``url`` from a service, even if another process registered it.
+
+        Nothing happens if the URL is not registered.
+
+        Args:
+            name: The service name.
+            url: The base URL of the provider.
+
+        Raises:
+            Invalid: The service name or the URL is malformed.
+            Denied: The token may not deregister instances of this service.
+            Unavailable: The registry is unreachable, and this object did not register the URL.
+        """
         wanted = _taken_apart(url)
         with self._lock:
             registration = self._registered.pop((name, url), None)
@@ -164,13 +227,24 @@ class ServiceRegistry:
             return
         for instance in self._client.resolve(name, health="any").instances:
             if _taken_apart(url_of(instance)) == wanted:
-                with suppress(UnknownInstance, UnknownService):  # it went by itself meanwhile
+                with suppress(UnknownInstance, UnknownService):  # It may have been removed already.
                     self._client.deregister(name, instance.id)
 
     def get_service(self, name: str, policy: PolicyName = DEFAULT_POLICY) -> str | None:
-        """Choose one of the URLs that provide the service, or None if there is none.
+        """Pick one provider of a service.
 
-        ``policy``: ``least_response_time``, ``random``, ``round_robin`` or ``weighted``.
+        Args:
+            name: The service name.
+            policy: The load-balancing policy: "least_response_time" (the default), "random",
+                "round_robin" or "weighted".
+
+        Returns:
+            The base URL of the provider, or None if no instance is available.
+
+        Raises:
+            Invalid: The service name or the policy is invalid.
+            Denied: The token may not resolve this service.
+            Unavailable: The registry is unreachable and nothing is cached.
         """
         try:
             return url_of(self._view(name, policy).pick())
@@ -178,11 +252,23 @@ class ServiceRegistry:
             return None
 
     def get_services(self, name: str) -> list[str]:
-        """List the URLs that provide the service and may be called now."""
+        """List the available providers of a service.
+
+        Args:
+            name: The service name.
+
+        Returns:
+            The base URLs of the providers that can currently be picked, without duplicates.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not resolve this service.
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
         return list(dict.fromkeys(map(url_of, self._view(name).instances)))
 
     def _view(self, name: str, policy: PolicyName = DEFAULT_POLICY) -> BlockingService:
-        """Give the live view of a service that the answers come from."""
+        """Return the live view of a service, creating it on first use."""
         with self._lock:
             view = self._views.get((name, policy))
             if view is None:
@@ -190,7 +276,10 @@ class ServiceRegistry:
         return view
 
     def close(self) -> None:
-        """Deregister what this object registered, and disconnect.  Closing twice does nothing."""
+        """Deregister this object's URLs, disconnect, and stop the embedded registry, if any.
+
+        Closing twice has no effect.
+        """
         self._client.close()
         self._registered.clear()
         if self._embedded is not None:
@@ -205,7 +294,12 @@ class ServiceRegistry:
 
 
 class ServiceProvider:
-    """One provider of a service, known to the registry from ``start`` to ``stop``."""
+    """A provider that is registered between ``start`` and ``stop``, or within a ``with`` block.
+
+    Attributes:
+        name: The service name.
+        url: The base URL of the provider.
+    """
 
     def __init__(
         self,
@@ -220,7 +314,25 @@ class ServiceProvider:
         meta: Mapping[str, str] | None = None,
         checks: Sequence[Check] | None = None,
     ) -> None:
-        """Provide the service ``name`` at ``url``; without a registry, at the default one."""
+        """Create a provider without registering it yet.
+
+        Args:
+            name: The service name, such as "orders" or "team-a/orders".
+            url: The base URL of the provider, such as "http://10.0.0.5:9001/api".
+            registry: The registry to use. Defaults to a new ``ServiceRegistry()``, which ``stop``
+                closes.
+            weight: The share of traffic relative to other instances, from 0 to 65535, for the
+                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
+                as the average weight.
+            zone: The availability zone of the instance.
+            version: The version of the software that the instance runs.
+            tags: Labels that consumers can filter by.
+            meta: Up to 64 key-value pairs that consumers can read and filter by.
+            checks: Health checks for the registry to run against the instance.
+
+        Raises:
+            Invalid: The service name or the URL is malformed.
+        """
         validate_service(name)
         _taken_apart(url)
         self.name = name
@@ -237,10 +349,19 @@ class ServiceProvider:
         }
 
     def start(self, *, wait: float | None = None) -> Self:
-        """Register, and stay registered until ``stop`` or the end of this process.
+        """Register the provider until ``stop`` is called or the process exits.
 
-        While the registry is away, that is done as soon as it can be; with ``wait``, that raises
-        ``Unavailable`` after so many seconds.
+        Args:
+            wait: How long to wait for an unreachable registry before raising, in seconds. If None,
+                the provider is registered in the background once the registry is back.
+
+        Returns:
+            This provider.
+
+        Raises:
+            Invalid: An argument of the constructor is invalid.
+            Rejected: The registry rejected the instance.
+            Unavailable: ``wait`` is set, and the registry did not acknowledge the instance in time.
         """
         if self._registry is None:
             registry = self._given or ServiceRegistry()
@@ -250,11 +371,11 @@ class ServiceProvider:
                 self._let_go(registry)
                 raise
             self._registry = registry
-            log.info("%s is provided at %s", self.name, self.url)
+            log.info("Providing %s at %s.", self.name, self.url)
         return self
 
     def stop(self) -> None:
-        """Deregister.  Stopping twice does nothing."""
+        """Deregister the provider. Stopping twice has no effect."""
         registry, self._registry = self._registry, None
         if registry is not None:
             try:
@@ -290,7 +411,7 @@ class _Http:
         return self._made()[0 if keep_alive else 1]
 
     def close(self) -> None:
-        """Close all connections.  Closing twice does nothing."""
+        """Close all connections. Closing twice has no effect."""
         with self._lock:
             clients, self._clients = self._clients, None
         for client in clients or ():
@@ -340,7 +461,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         self._method, self._url, self._options = method, url, options
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
-        # Another provider is only equivalent if the URL certainly belongs to this service.
+        # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
         headers = httpx2.Headers(options.get("headers"))
         is_idempotent = _is_replayable(options) and router.may_repeat(method, "", headers)
@@ -370,7 +491,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
 
 def _is_replayable(options: RequestOptions) -> bool:
-    """Return whether the request body can be sent twice, unlike a file or a generator."""
+    """Return True if the request body can be sent twice, unlike a file or a generator."""
     bodies = options.get("content"), options.get("data")
     return not options.get("files") and all(
         isinstance(body, bytes | str | Mapping | None) for body in bodies
@@ -378,7 +499,13 @@ def _is_replayable(options: RequestOptions) -> bool:
 
 
 class ServiceConsumer:
-    """Finds providers and calls them, preferring those that answer fast."""
+    """A thread-safe HTTP client that finds the providers of a service and balances calls over them.
+
+    Call ``close`` when done, or use the object in a ``with`` statement.
+
+    Attributes:
+        name: The default service name, or None if each call names its service.
+    """
 
     def __init__(
         self,
@@ -387,9 +514,19 @@ class ServiceConsumer:
         *,
         policy: PolicyName = DEFAULT_POLICY,
     ) -> None:
-        """Consume the service ``name``, or with a registry alone, whichever is asked for.
+        """Create a consumer.
 
-        Without a registry it asks the default one.
+        Args:
+            name: The default service name. If it is omitted, pass a name to each
+                ``get_service_url`` call. A ``ServiceRegistry`` in this position is treated as
+                ``registry``.
+            registry: The registry to use. Defaults to a new ``ServiceRegistry()``, which ``close``
+                closes.
+            policy: The load-balancing policy: "least_response_time" (the default), "random",
+                "round_robin" or "weighted".
+
+        Raises:
+            Invalid: The service name or the policy is invalid.
         """
         if isinstance(name, ServiceRegistry):
             name, registry = None, name
@@ -401,7 +538,7 @@ class ServiceConsumer:
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName = policy
         self._chosen: dict[str, _Choice] = {}
-        # A blocking hedge would abort a slow request before the timeout that the user has set.
+        # Disable hedging, which in blocking code aborts a slow request before the user's timeout.
         self._router = router_of(Balancer(hedge=math.inf))
         self._http = _Http()
         self._lock = threading.Lock()
@@ -409,18 +546,29 @@ class ServiceConsumer:
     def get_service_url(
         self, name: "str | ServiceRegistry | None" = None, registry: ServiceRegistry | None = None
     ) -> str:
-        """Choose one of the URLs that provide the service, by default this consumer's.
+        """Pick one provider of a service.
 
-        ``registry`` is asked instead of this consumer's own.  Raises ``NoInstance``, which says
-        why, if there is none that may be called; ``Unavailable`` if no registry can be reached and
-        nothing is known from before.
+        Args:
+            name: The service name. Defaults to this consumer's service. A ``ServiceRegistry`` in
+                this position is treated as ``registry``.
+            registry: The registry to query. Defaults to this consumer's registry.
+
+        Returns:
+            The base URL of the provider, to pass to ``call_service``.
+
+        Raises:
+            Invalid: The service name is missing or malformed.
+            NoInstance: No instance is available. The message explains why.
+            Denied: The token may not resolve this service.
+            Unavailable: The registry is unreachable and nothing is cached.
         """
         if isinstance(name, ServiceRegistry):
             name, registry = None, name
         name = name or self.name
         if name is None:
             raise Invalid(
-                "name: say which service, here or once and for all: ServiceConsumer('orders')",
+                "No service name was given. Pass it to this method or to the constructor, as in "
+                "ServiceConsumer('orders').",
                 field="name",
             )
         view = (registry or self._registry)._view(name, self._policy)  # pyright: ignore[reportPrivateUsage]
@@ -438,10 +586,21 @@ class ServiceConsumer:
         return url
 
     def start(self) -> "httpx2.Response":
-        """Find a provider of this consumer's service, and call it."""
+        """Pick a provider of this consumer's service, and send it a GET request.
+
+        Returns:
+            The response, regardless of its status code.
+
+        Raises:
+            Invalid: The consumer was created without a service name.
+            NoInstance: No instance is available.
+            Denied: The token may not resolve this service.
+            Unavailable: The registry is unreachable and nothing is cached.
+            httpx2.HTTPError: The last attempt got no response.
+        """
         url = self.get_service_url()
         response = self.call_service(url)
-        log.info("%s at %s answered %d", self.name, url, response.status_code)
+        log.info("%s at %s responded with status %d.", self.name, url, response.status_code)
         return response
 
     def call_service(
@@ -450,17 +609,18 @@ class ServiceConsumer:
         """Send an HTTP request to a provider, and record the result for load balancing.
 
         If the provider is unreachable, the request goes to another provider of the service. An
-        idempotent request is also retried after a broken connection, a timeout, or a status of
-        500, 502, 503 or 504.
+        idempotent request is also retried after a broken connection, a timeout, or a status of 500,
+        502, 503 or 504.
 
         Args:
-            url: A URL from ``get_service_url``, optionally with a path or query appended. A URL
-                on any other server is requested once.
+            url: A URL from ``get_service_url``, optionally with a path or query appended. A URL on
+                any other server is requested once.
             method: The HTTP method.
-            **options: Arguments for ``httpx2.Client.request``, such as ``json`` or ``timeout``.
+            **options: Arguments for ``httpx2.Client.request``, such as ``json`` or ``timeout``. See
+                ``RequestOptions``.
 
         Returns:
-            The response of the last attempt, whatever its status.
+            The response of the last attempt, regardless of its status code.
 
         Raises:
             httpx2.HTTPError: The last attempt got no response.
@@ -471,7 +631,10 @@ class ServiceConsumer:
         return _ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()
 
     def close(self) -> None:
-        """Close the connections to the providers.  Closing twice does nothing."""
+        """Close the connections to providers, and the registry client if this consumer created it.
+
+        Closing twice has no effect.
+        """
         self._http.close()
         if self._given is None:
             self._registry.close()
@@ -484,31 +647,33 @@ class ServiceConsumer:
 
 
 def url_of(instance: Instance) -> str:
-    """Put an instance's URL together; http, if its provider said nothing else."""
+    """Build the base URL of an instance. The scheme defaults to http."""
     scheme = instance.meta.get(SCHEME, "http")
     port = "" if PORTS.get(scheme) == instance.port else f":{instance.port}"
     return f"{scheme}://{url_host(instance.host)}{port}{instance.meta.get(PATH, '')}"
 
 
 def _taken_apart(url: str) -> tuple[str, str, int, str]:
-    """Take scheme, host, port and path from a URL, or raise ``Invalid``."""
+    """Split a URL into scheme, host, port and path, or raise ``Invalid``."""
     try:
         parts = urlsplit(url)
         port = parts.port or PORTS.get(parts.scheme)
     except ValueError as error:
         raise _invalid(url, str(error)) from error
     if not parts.scheme or not parts.hostname:
-        raise _invalid(url, "it has no scheme or no host")
+        raise _invalid(url, "the scheme or host is missing")
     if port is None:
-        raise _invalid(url, f"{parts.scheme} has no port of its own")
+        raise _invalid(url, f"the scheme {parts.scheme} has no default port")
     if parts.username is not None or parts.query or parts.fragment:
-        raise _invalid(url, "a user, a query or a fragment is not part of where a service is")
+        raise _invalid(url, "a username, query or fragment is not allowed")
     validate_host(parts.hostname)
     return parts.scheme, parts.hostname, port, parts.path
 
 
 def _invalid(url: str, what: str) -> Invalid:
-    return Invalid(f"url: {url!r}: {what}: write it as 'http://host:port/path'", field="url")
+    return Invalid(
+        f"The URL {url!r} is invalid ({what}). Use the form 'http://host:port/path'.", field="url"
+    )
 
 
 def _origin(url: str) -> str:

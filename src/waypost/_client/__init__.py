@@ -1,18 +1,19 @@
-"""The client library: one body of decisions, on a thread of its own, for asyncio and for threads.
+"""The client library, which serves both asyncio and blocking code from one background thread.
 
-What users hold: ``registry`` (the verbs), ``service`` (a live view to pick from), ``registration``
-(one registered instance), ``Watch`` in ``live_views``, and ``blocking`` (the same for threads).
+The public classes are in ``registry``, ``service``, ``registration``, ``live_views`` (``Watch``)
+and ``blocking``.
 
-The ``core`` of each client holds the parts that do the work:
-``channel`` (always one ``connection``, by ``failover``),
-``session`` (keeps its instances registered), ``live_views`` (keep what it watches current),
-``write_sender`` and ``request_sender`` (send until there is an answer, with one ``backoff``), and
-``service_cache`` (what was last known, on disk).
+Each client has a ``core`` that owns these components:
 
-Decisions know no clock, no chance, no network and no files: ``addresses`` (where a registry is),
-``failover`` (which address next), ``desired_state`` (what must be said to have it registered) and
-``view`` (what is known of a service, and what to tell when it changes).
+- ``channel`` maintains one ``connection`` to the registry.
+- ``session`` keeps the client's instances registered.
+- ``live_views`` keeps watched services up to date.
+- ``write_sender`` and ``request_sender`` send requests and retry them with ``backoff``.
+- ``service_cache`` stores the last known instances on disk.
 
-All clients of a process run on ``client_thread``; ``loop_watchdog`` notices when the program's own
-event loop stands still.
+The decision logic is free of I/O and clocks. ``failover`` chooses the next address,
+``desired_state`` computes the commands to send, and ``view`` computes the changes to report.
+
+All clients of a process share the event loop in ``thread``. ``loop_watchdog`` detects when the
+application's own event loop is blocked.
 """

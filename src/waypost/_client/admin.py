@@ -1,6 +1,7 @@
-"""For operators: ask a node about members and identities, change them, or fetch a backup.
+"""Administrative requests for cluster membership, identities, backups and the audit log.
 
-Knows nothing of sessions, watches and retries: who operates a cluster says which node he asks.
+Each request uses its own connection to the first reachable node in the connection string. There are
+no sessions, watches or retries, so the operator controls which node handles a request.
 """
 
 import asyncio
@@ -15,34 +16,40 @@ from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 CONNECT_S: Final = 3.0
+"""The timeout for connecting to one node. It is generous because these requests are not retried."""
 CHANGE_S: Final = 30.0
-"""How long a change of members may take."""
+"""The timeout for a membership or access change, which may include a new node catching up."""
 
 
 async def request_cluster(server: str, request: wire.ClusterRequest) -> wire.ClusterState:
-    """Ask the first of the nodes named by ``server`` that can be reached."""
+    """Read or change the cluster membership."""
     body = await _request(server, wire.CLUSTER, request, see="waypost cluster status")
     return wire.decode_cluster_state(body)
 
 
 async def request_access(server: str, request: wire.AccessRequest) -> wire.AccessState:
-    """Ask the first node that can be reached who may do what, or change it."""
+    """Read or change identities and their grants."""
     return wire.decode_access_state(
         await _request(server, wire.ACCESS, request, see="waypost allow --list")
     )
 
 
 async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
-    """The certificate of the registry, as PEM; empty if its nodes have no secret.
+    """Return the registry's certificate as PEM, or empty bytes if it has no cluster secret.
 
-    With a signing request, it is one for that key instead, which stands for the client's token.
-    Raises ``Invalid`` if somebody on the way could give another one.
+    With a signing request, return a client certificate for that key instead. The client certificate
+    authenticates as the same identity as the token.
+
+    Raises:
+        Invalid: The registry is remote and the connection string has no fingerprint, so an attacker
+            could substitute another certificate.
     """
     registry = parse_connection_string(server)
     if not registry.fingerprint and not all(is_loopback(each.host) for each in registry.addresses):
         raise Invalid(
-            "fingerprint: without it, anybody on the way could hand out a certificate of his own: "
-            "give the whole line that 'waypost allow' printed, or ask on a node's own machine",
+            "Without a fingerprint, an attacker on the network could substitute another "
+            "certificate. Use the full connection string printed by 'waypost allow', or run this "
+            "command on a registry node.",
             field="fingerprint",
         )
     connection = await _reach(server)
@@ -51,23 +58,25 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
             body = signing_request and wire.encode(signing_request)
             found = wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
     except TimeoutError:
-        raise Unavailable(f"no answer within {CONNECT_S:g} s: try another node") from None
+        raise Unavailable(
+            f"The node did not respond within {CONNECT_S:g} s. Try another node."
+        ) from None
     finally:
-        connection.abort("it has answered")
+        connection.abort("request completed")
     return found
 
 
 async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:
-    """How the first node is that can be reached, and where it is."""
+    """Return the status and address of the first reachable node."""
     connection = await _reach(server)
     try:
         return wire.decode_status(await connection.request(wire.STATUS)), connection.address
     finally:
-        connection.abort("it has answered")
+        connection.abort("request completed")
 
 
 async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterator[bytes]:
-    """The file of a snapshot, piece by piece, from the first node that can be reached."""
+    """Download a snapshot file from the first reachable node, and yield it in chunks."""
     connection = await _reach(server)
     try:
         what: str = consistency
@@ -75,32 +84,36 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
             yield chunk
             what = ""
     finally:
-        connection.abort("it has answered")
+        connection.abort("request completed")
 
 
 async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
-    """Whole lines of the audit trail of the first node that can be reached, since so long ago."""
+    """Yield the last ``ago_ms`` milliseconds of a node's audit log, in chunks of whole lines."""
     connection = await _reach(server)
     try:
         while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
             yield chunk
             ago_ms = -1
     finally:
-        connection.abort("it has answered")
+        connection.abort("request completed")
 
 
 async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:
-    """Return the answer; ``see`` is the command that shows a change."""
+    """Send a request and return the response body.
+
+    ``see`` is the command that the timeout error suggests for checking the outcome.
+    """
     connection = await _reach(server)
     try:
         async with asyncio.timeout(CHANGE_S):
             return await connection.request(kind, wire.encode(request))
     except TimeoutError:
         raise TimedOut(
-            f"no answer within {CHANGE_S:g} s, and the change may still be made: see '{see}'"
+            f"The node did not respond within {CHANGE_S:g} s, but the change may still be "
+            f"applied. Check '{see}'."
         ) from None
     finally:
-        connection.abort("it has answered")
+        connection.abort("request completed")
 
 
 async def _reach(server: str) -> Connection:

@@ -1,8 +1,9 @@
-"""How long to wait before something that failed is tried again.
+"""Exponential backoff with jitter for retries.
 
-The wait is a random time below a bound that doubles with each failure in a row ("full jitter":
-Brooker, "Exponential Backoff And Jitter", 2015), so that thousands of clients of a registry that
-comes back do not come all at once.  A registry that sheds load says itself how long to wait.
+Each delay is random, with an upper bound that doubles after every consecutive failure ("full
+jitter" in Brooker, "Exponential Backoff And Jitter", 2015). This keeps thousands of clients from
+reconnecting simultaneously when a registry recovers. An overloaded registry specifies the delay
+itself.
 """
 
 import asyncio
@@ -15,23 +16,23 @@ from waypost._client.rng import random
 from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 
 MOVE_AFTER_MS: Final = 500
-"""For how long a node may fail before it is left: longer than an election takes."""
+"""How long a node may keep failing before the client fails over. An election takes less time."""
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """The waits between attempts."""
+    """The parameters of an exponential backoff."""
 
     base_ms: int
-    """The bound of the first wait."""
+    """The upper bound of the first delay."""
     cap_ms: int
-    """No bound is higher."""
+    """The limit at which the upper bound stops doubling."""
     min_ms: int = 0
-    """Is added to each wait."""
+    """A fixed amount that is added to every delay."""
 
     def wait_ms(self, failures: int, roll: float, error: WaypostError | None = None) -> int:
-        """Say how long to wait after so many failures in a row; after none, not at all.
+        """Return the delay after a number of consecutive failures, or 0 if there were none.
 
-        ``draw`` is a random number in [0, 1), and ``error`` the latest failure.
+        ``roll`` is a random number in [0, 1), and ``error`` is the latest failure.
         """
         if isinstance(error, Overloaded):
             return int(error.retry_after * 1000 * (1 + roll / 4))
@@ -41,15 +42,16 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000, min_ms=25)
+"""The backoff for writes and session attachment. The minimum delay prevents a busy loop."""
 
 
 class Retry:
-    """Work that must be done in the end, and is tried until it is.
+    """Schedules retries of an operation until it succeeds.
 
-    A node that fails for a moment is waited for, because an election is over sooner than a move;
-    one that fails for longer is left.
+    Brief failures are retried on the same node, because an election finishes sooner than a
+    failover. Failures that last longer than ``MOVE_AFTER_MS`` trigger a failover.
 
-    Invariant: ``error`` is None exactly while ``failures`` is 0.
+    Invariant: ``error`` is None if and only if ``failures`` is 0.
     """
 
     def __init__(
@@ -59,11 +61,11 @@ class Retry:
         *,
         random: Callable[[], float] = random,
     ) -> None:
-        """``leave`` moves to another node."""
+        """Create a scheduler that calls ``work`` to retry and ``leave`` to fail over."""
         self.failures = 0
-        """In a row."""
+        """The number of consecutive failures."""
         self.error: WaypostError | None = None
-        """The latest of them."""
+        """The most recent failure."""
         self._work = work
         self._leave = leave
         self._random = random
@@ -72,35 +74,35 @@ class Retry:
 
     @property
     def is_due(self) -> bool:
-        """Whether the work is going to be tried again."""
+        """Whether a retry is scheduled."""
         return self._timer is not None
 
     def later(self, error: WaypostError) -> None:
-        """Try again after a wait."""
+        """Record a failure and schedule a retry, unless a retry is already scheduled."""
         if self._timer is None:
             loop = asyncio.get_running_loop()
             wait_ms = self.failed(error, int(loop.time() * 1000))
             self._timer = loop.call_later(wait_ms / 1000, self._now)
 
     def cancel(self) -> None:
-        """Do not try again: something else will see to it."""
+        """Cancel the scheduled retry, if any."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def succeeded(self) -> None:
-        """Forget the failures."""
+        """Reset the failure count."""
         self.failures = 0
         self.error = None
 
     def failed(self, error: WaypostError, now_ms: int) -> int:
-        """Note a failure; returns how long to wait before the next attempt, in milliseconds."""
+        """Record a failure, and return the delay before the next attempt in milliseconds."""
         if self.failures == 0:
             self._since_ms = now_ms
         self.failures += 1
         self.error = error
-        # Who sheds load or cannot write is not left: another node would have to take the session
-        # over, and the load with it.
+        # Don't fail over from an overloaded or read-only node. That would only move the session,
+        # and its load, to another node.
         is_the_nodes_fault = not isinstance(error, Denied | Overloaded | ReadOnly)
         if is_the_nodes_fault and now_ms - self._since_ms >= MOVE_AFTER_MS:
             self._since_ms = now_ms

@@ -1,12 +1,11 @@
-"""The same verbs for code that blocks: scripts, threads, WSGI.
+"""The blocking client, for scripts, threads and WSGI applications.
 
-Each verb waits for its asyncio twin, which runs on the thread for clients (``client_thread``).  Any
-number of threads may use a blocking client.  A pick does not need that thread: it reads the same
-memory.
+Each method runs its asyncio counterpart on the client thread and waits for the result. A blocking
+client is thread-safe. Picks read shared memory directly and do not involve the client thread.
 
-A forked child gets a thread, a connection and a session of its own when it first asks for
-something. It lets go of its parent's connection (``Connection.drop_in_child``), and what the parent
-registered stays the parent's: in a child, leaving its ``with`` block does nothing.
+A forked child opens its own thread, connection and session on first use, and drops the inherited
+connection (``Connection.drop_in_child``). Registrations still belong to the parent, so exiting
+their ``with`` block in the child has no effect.
 """
 
 import os
@@ -38,17 +37,17 @@ _Wrapped_co = TypeVar("_Wrapped_co", bound=OnClientLoop, covariant=True)
 
 
 class _Blocking(Protocol[_Wrapped_co]):
-    """A blocking object, and the asyncio object that does its work."""
+    """A blocking wrapper around an asyncio object."""
 
     def _wrapped(self) -> _Wrapped_co:
-        """Return that object; make it if necessary."""
+        """Return the asyncio object, creating it if necessary."""
         ...
 
 
 def _waits_for(
     method: Callable[Concatenate[_Wrapped, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[_Blocking[_Wrapped], _P], _T]:
-    """Make the blocking form of a method that is awaited: the same arguments, the same result."""
+    """Wrap an async method as a blocking method with the same signature and docstring."""
 
     @wraps(method)
     def wait(self: _Blocking[_Wrapped], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -75,62 +74,92 @@ class _Living(Generic[_Wrapped]):
 
 
 class BlockingService(_Living[LiveService]):
-    """The instances of a service, as this process knows them now: see ``Service``."""
+    """A live, thread-safe view of a service for blocking code.
+
+    Create it with ``BlockingRegistry.service``. The view is updated in the background, and serves
+    the last known instances while the registry is unreachable. ``records``, ``instances``, ``pick``
+    and ``call`` block until the first data arrives, and can raise the same errors as ``ready``.
+    """
 
     def ready(self) -> None:
-        """Wait until the instances are known, from the registry or from the cache.
+        """Wait until the instances have been loaded from the registry or the cache.
 
         Raises:
+            Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
         self._ready()
 
     @property
     def name(self) -> ServiceName:
-        """Which service it is."""
+        """The name of the service."""
         return self._wrapped().name
 
     @property
     def policy(self) -> PolicyName:
-        """How one is chosen."""
+        """The load-balancing policy that picks instances."""
         return self._wrapped().policy
 
     @property
     def records(self) -> tuple[Record, ...]:
-        """All that is registered and meets the conditions, drained and unhealthy ones too."""
+        """The records of all matching instances, including drained and unhealthy instances."""
         return self._ready().records
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """Those that may be picked now."""
+        """The instances that can currently be picked."""
         return tuple(endpoint.instance for endpoint in self._ready().pool.endpoints)
 
     def pick(self) -> Instance:
-        """Choose an instance by the policy; ``NoInstance`` says why there is none."""
+        """Pick an instance according to the policy.
+
+        The call is not tracked. Use ``call`` instead if the policy should learn from response times
+        and failures.
+
+        Returns:
+            The chosen instance.
+
+        Raises:
+            NoInstance: No instance is available. The message explains why.
+            Denied: The token may not watch this service.
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
         return self._ready().pool.pick().instance
 
     def call(self) -> "BlockingCall":
-        """Pick an instance for the body of a ``with``, and learn from how that goes."""
+        """Pick an instance for a ``with`` block, and record the outcome for load balancing.
+
+        The duration of the block counts as the response time, and an exception counts as a failure
+        of the instance.
+
+        Returns:
+            A context manager that yields the chosen ``Instance``. Entering it raises ``NoInstance``
+            if no instance is available.
+        """
         return BlockingCall(self._ready)
 
     @property
     def revision(self) -> Revision:
-        """The registry's revision that this is as of; 0 if it is not known."""
+        """The registry revision that this view reflects, or 0 if it is unknown."""
         return self._wrapped().live_view.view.revision
 
     @property
     def source(self) -> Source | None:
-        """``follower`` while live, ``cache`` or ``disk`` while the registry is away."""
+        """The origin of the data, or None before the first data arrives.
+
+        This is "follower" while the watch is connected, and "cache" or "disk" while the registry is
+        unreachable.
+        """
         return self._wrapped().live_view.view.source
 
     @property
     def as_of(self) -> float:
-        """Unix time, in seconds, at which it was last known to be current."""
+        """The Unix time at which the data was last known to be current, in seconds."""
         return self._wrapped().live_view.as_of_s
 
     @property
     def age(self) -> float:
-        """Seconds since it was last known to be current."""
+        """The time since the data was last known to be current, in seconds."""
         return self._wrapped().live_view.age_s
 
     def _ready(self) -> LiveService:
@@ -146,7 +175,10 @@ def live_service_of(service: BlockingService) -> LiveService:
 
 
 class BlockingCall:
-    """One call of one instance, from pick to release, for ``with``."""
+    """A context manager that picks an instance on entry and records the outcome on exit.
+
+    Create it with ``BlockingService.call``.
+    """
 
     __slots__ = ("_ready", "_started")
 
@@ -170,9 +202,14 @@ class BlockingCall:
 
 
 class BlockingWatch(_Living[ChangeQueue]):
-    """Every change of a service, for ``for``: see ``Watch``.  Iterate over it in one thread.
+    """A blocking iterator over the changes to one service or to all services.
 
-    In a forked child it starts again, with what is there.
+    Create it with ``BlockingRegistry.watch``. It yields an "up" ``Change`` for each existing
+    instance, and then every later change once and in order, even across reconnects. A reader that
+    falls far behind receives only the net changes. Iteration ends when the watch is closed, and can
+    raise the same errors as ``ready``.
+
+    Iterate from one thread only. In a forked child, the watch restarts with the existing instances.
     """
 
     def __iter__(self) -> Self:
@@ -193,6 +230,7 @@ class BlockingWatch(_Living[ChangeQueue]):
         """Wait until the current instances are known, even if there are none.
 
         Raises:
+            Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
         queue = self._wrapped()
@@ -200,21 +238,28 @@ class BlockingWatch(_Living[ChangeQueue]):
 
     @property
     def revision(self) -> Revision:
-        """The revision up to which everything has been taken in."""
+        """The latest registry revision that the watch has received."""
         return self._wrapped().live_view.view.revision
 
     @property
     def source(self) -> Source | None:
-        """Where it comes from now: ``follower`` if live, else ``cache`` or ``disk``."""
+        """The origin of the data, or None before the first data arrives.
+
+        This is "follower" while the watch is connected, and "cache" or "disk" while the registry is
+        unreachable.
+        """
         return self._wrapped().live_view.view.source
 
     @property
     def age(self) -> float:
-        """Seconds since it was last known to be current."""
+        """The time since the data was last known to be current, in seconds."""
         return self._wrapped().live_view.age_s
 
     def close(self) -> None:
-        """End it, also for a thread that waits for its next change.  Twice does nothing."""
+        """Stop watching, and end the iteration even if another thread is blocked in it.
+
+        Closing twice has no effect.
+        """
         if self._live is not None:
             self._live[1].close()
 
@@ -226,7 +271,12 @@ class BlockingWatch(_Living[ChangeQueue]):
 
 
 class BlockingRegistry:
-    """A registry, as this process sees it, for blocking code.  Made by ``waypost.connect``."""
+    """A blocking, thread-safe client for registering, resolving and watching services.
+
+    Create it with ``with waypost.connect() as registry`` or ``waypost.connect().blocking()``. The
+    client connects in the background. After a reconnect, it restores its registrations and watches
+    automatically. It can be used after a fork, where it opens a new connection.
+    """
 
     def __init__(self, options: ConnectOptions) -> None:
         self._client = ForkSafeClient(options)
@@ -254,10 +304,51 @@ class BlockingRegistry:
         mcp: Description | None = None,
         a2a: Description | None = None,
     ) -> "BlockingRegistration":
-        """Register an instance of a service, and keep it registered: see ``Registry.register``.
+        """Register an instance of a service, and keep it registered.
 
-        Returns once it is done, or left for later.  In ``with registry.register(...):`` it is
-        deregistered at the end of the block.
+        This blocks until the registry has acknowledged the instance, or until the registration is
+        left pending (see ``wait``).
+
+        Args:
+            service: The service name, such as "orders" or "team-a/orders".
+            port: The port that consumers connect to.
+            host: The host name or IP address that consumers connect to. Defaults to the local
+                address of the connection to the registry.
+            id: The instance id. Defaults to a generated, unique id. Registering an existing id
+                supersedes the previous registration.
+            weight: The share of traffic relative to other instances, from 0 to 65535, for the
+                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
+                as the average weight.
+            zone: The availability zone of the instance.
+            version: The version of the software that the instance runs.
+            tags: Labels that consumers can filter by.
+            meta: Up to 64 key-value pairs that consumers can read and filter by.
+            ports: Additional ports by name, such as ``{"metrics": 9100}``.
+            ttl: How long the instance stays registered without contact from this client, in seconds
+                (0.5 s to 24 h). Pass 0 for a permanent instance, which stays until it is
+                deregistered.
+            grace: How long the instance stays registered after the connection breaks, in seconds.
+                All instances of a client share the shortest ``ttl`` and ``grace``.
+            health: The initial health state.
+            checks: Health checks for the registry to run. The instance is critical until all of
+                them pass. They replace any existing checks of the instance, and None leaves those
+                checks unchanged.
+            wait: How long to wait for an unreachable registry before raising, in seconds. If None,
+                a warning is logged instead, and the registration stays "pending" until the registry
+                is back. Permanent instances are never left pending.
+            mcp: The fields of an MCP server's ``server.json``. Unless ``checks`` is empty, this
+                also adds an MCP health check.
+            a2a: The fields of an A2A agent card. Unless ``checks`` is empty, this also adds an A2A
+                health check.
+
+        Returns:
+            The registration. Use it in a ``with`` statement to deregister at the end of the block.
+
+        Raises:
+            Invalid: An argument is invalid, or this client has already registered the id.
+            Rejected: The registry rejected the instance.
+            Unavailable: The client is closed, or the registration was not acknowledged in time and
+                ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
         registry = self._wrapped()
         pending = registry.register(
@@ -308,7 +399,31 @@ class BlockingRegistry:
         near: str | None = None,
         panic: bool = False,
     ) -> BlockingService:
-        """Give a live view of a service to pick from: see ``Registry.service``."""
+        """Return a live view of a service, from which instances can be picked.
+
+        The view is updated in the background, so a pick sends no request. Calls with the same
+        arguments share one view.
+
+        Args:
+            name: The service name, such as "orders" or "team-a/orders".
+            policy: The load-balancing policy: "least_response_time" (the default), "random",
+                "round_robin" or "weighted".
+            tags: Only include instances that have all of these tags.
+            zone: Only include instances in this zone.
+            version: Only include instances with this version.
+            meta: Only include instances whose metadata contains all of these pairs.
+            near: The zone to prefer. Other zones receive calls only if this zone has too few usable
+                instances. Defaults to ``$WAYPOST_ZONE``.
+            panic: If True, also pick critical instances when more than half of the instances are
+                critical.
+
+        Returns:
+            The view, which blocks on first use until the instances have been loaded.
+
+        Raises:
+            Invalid: The service name or the policy is invalid.
+            Unavailable: The client is closed.
+        """
         return BlockingService(
             self._client,
             lambda core: core.service(
@@ -324,15 +439,32 @@ class BlockingRegistry:
         )
 
     def watch(self, name: ServiceName | None = None) -> BlockingWatch:
-        """Follow a service, or all of them: each instance as ``up``, then every change, once."""
+        """Watch a service for changes.
+
+        The watch first yields an "up" change for each existing instance, and then every later
+        change, once and in order.
+
+        Args:
+            name: The service name, or None to watch all services.
+
+        Returns:
+            A blocking iterator of changes. Close it when done, or use it in ``with``.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Unavailable: The client is closed.
+        """
         return BlockingWatch(self._client, lambda core: core.watch(name))
 
     status = _waits_for(Registry.status)
 
-    # Life
+    # Lifecycle
 
     def close(self) -> None:
-        """Deregister all that this process registered, and disconnect.  Twice does nothing."""
+        """Deregister this client's instances, except permanent ones, and disconnect.
+
+        Closing twice has no effect.
+        """
         self._client.close()
 
     def __enter__(self) -> Self:
@@ -373,7 +505,7 @@ class ForkSafeClient:
                 client_loop_of(registry).wait(registry.close())
 
     def registry(self) -> Registry:
-        """The asyncio client that does the work, opened when it is first needed."""
+        """Return the asyncio client of this process, opening it on first use."""
         with self._lock:
             if self._is_closed:
                 raise Unavailable(CLOSED)
@@ -382,13 +514,21 @@ class ForkSafeClient:
             return self._registry
 
     def abandon_in_child(self) -> None:
-        """Forget the client of the parent process: this one will open its own."""
-        self._lock = threading.Lock()  # another thread of the parent may have held it
+        """Discard the parent's client after a fork, so that the child opens its own."""
+        self._lock = threading.Lock()  # Another thread may have held the lock during the fork.
         self._registry = None
 
 
 class BlockingRegistration:
-    """One registered instance, for blocking code: see ``Registration``."""
+    """A handle to a registered instance, for blocking code.
+
+    Create it with ``BlockingRegistry.register``. The instance is registered again automatically
+    after a reconnect. Exiting a ``with`` block calls ``leave``.
+
+    If another process registers the same id, ``state`` becomes "superseded", and methods that
+    change the instance raise ``Superseded``. In a forked child they raise ``Rejected``, because the
+    registration belongs to the parent.
+    """
 
     def __init__(self, registration: Registration) -> None:
         self._registration = registration
@@ -396,17 +536,22 @@ class BlockingRegistration:
 
     @property
     def instance(self) -> Instance:
-        """What is registered, with the incarnation that the registry gave it."""
+        """The registered instance, including the incarnation that the registry assigned."""
         return self._registration.instance
 
     @property
     def state(self) -> RegistrationState:
-        """``pending``, ``registered``, ``leaving``, ``left``, ``superseded`` or ``refused``."""
+        """The current state of the registration.
+
+        The state is "pending" until the registry acknowledges the instance, then "registered", and
+        "leaving" during deregistration. The final states are "left", "superseded" (another process
+        registered the same id) and "refused" (the registry rejected the instance).
+        """
         return self._registration.state
 
     @property
     def error(self) -> WaypostError | None:
-        """Why it is not registered any more, if that was not asked for here."""
+        """The error that ended the registration, or None if it is active or ended normally."""
         return self._registration.error
 
     set_health = _waits_for(Registration.set_health)
@@ -415,9 +560,14 @@ class BlockingRegistration:
     deregister = _waits_for(Registration.deregister)
 
     def leave(self) -> None:
-        """Deregister, or if no registry can be told now, leave that to the lease."""
+        """Deregister the instance on a best-effort basis.
+
+        If the registry does not respond within a second, this logs a warning instead of raising,
+        and the instance is removed when its lease expires. In a forked child, this method has no
+        effect.
+        """
         if os.getpid() == self._pid:
-            with suppress(Unavailable):  # closed already, and so deregistered
+            with suppress(Unavailable):  # Closing the client already deregistered it.
                 client_loop_of(self._registration).wait(self._registration.leave())
 
     def __enter__(self) -> Self:
@@ -427,11 +577,11 @@ class BlockingRegistration:
         self.leave()
 
     def _wrapped(self) -> Registration:
-        """The registration, if it is this process that registered it."""
+        """Return the registration, or raise ``Rejected`` in a forked child."""
         if os.getpid() != self._pid:
             raise Rejected(
-                f"{self.instance.id!r} was registered by process {self._pid}, which this one was "
-                "forked from: it is that one's to change; register your own"
+                f"Instance {self.instance.id!r} belongs to the parent process {self._pid} and "
+                "cannot be changed after a fork. Register a separate instance in this process."
             )
         return self._registration
 

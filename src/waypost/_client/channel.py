@@ -1,16 +1,16 @@
-"""The one connection that a client always has to its registry, to whichever node it leads.
+"""Maintains a client's connection to the registry, across node failures.
 
-It connects in the background and stays connected until it is closed, moving from address to address
-by ``failover``.  When a node announces that it will stop, the next connection is made before this
-one ends, so that no provider's connection ever breaks because of it.  The same happens when a node
-has fallen silent and another one answers, long before the silent node's deadline.
+The channel connects in the background and reconnects until it is closed, in the order that
+``failover`` chooses. When a node announces its shutdown, the channel connects to another node
+before it closes the old connection, so a provider never appears disconnected. It does the same when
+a node becomes unresponsive, well before the connection times out.
 
-Each node names the other members.  A client that was given fewer addresses than there are members
-moves once, to any of them; otherwise all clients would stay at the address that they have in
-common.
+Each node advertises the other cluster members. A client that discovers new members on its first
+connection moves once to a random member. Otherwise, all clients would stay on the one address that
+they were configured with.
 
-The listener is told ``connected`` as soon as a connection stands (what it sends then travels first,
-and together) and ``disconnected`` when the connection is lost.
+The listener's ``connected`` method runs as soon as a connection is established, so its requests are
+sent first and in one batch. ``disconnected`` runs when the connection is lost.
 """
 
 import asyncio
@@ -30,35 +30,46 @@ from waypost.model import Revision
 log = logging.getLogger("waypost.client")
 
 RETIRE_S: Final = 1.0
+"""How long a replaced connection waits for outstanding responses, which normally take milliseconds.
+"""
 HAND_OVER_S: Final = 5.0
-"""For how long the next node may take to answer the first requests."""
+"""How long the old connection stays open while the new node attaches the session.
+
+This leaves time for a leader election.
+"""
 CLOSE_S: Final = 1.0
+"""How long ``close`` waits for buffered data to be sent. It is short so that exit is not delayed.
+"""
 MOVE_WITHIN_S: Final = 0.1
-"""Clients that a stopping node sends away arrive at the others at random within this time."""
+"""The maximum random delay before a move, so that a node's clients do not all arrive together."""
 STILL_HERE_S: Final = 1.0
-"""About how long a client that could not leave a stopping node waits before it tries again."""
+"""The average delay between attempts to leave a stopping node, which limits connection churn."""
 SPREAD_S: Final = 2.0
+"""The average delay before a new client moves to a random member.
+
+Short-lived clients exit before then, and so avoid a second connection.
+"""
 
 
 class ChannelListener(Protocol):
-    """The part of a client that is told of each new connection."""
+    """Receives connection events from a ``Channel``."""
 
     def connected(self, connection: Connection) -> None:
-        """From now on everything is sent over this connection."""
+        """Start using a new connection."""
         ...
 
     def disconnected(self) -> None:
-        """There is no connection now."""
+        """Handle the loss of the connection."""
         ...
 
 
 class Channel:
-    """Keeps one connection to a registry of one address or several, from ``open`` to ``close``."""
+    """Maintains one connection to a registry between ``open`` and ``close``."""
 
     def __init__(self, options: ConnectOptions, *, random: Callable[[], float] = random) -> None:
         self.identity = ClientOrigin(options.registry)
         self.seen: Revision = 0
-        """The highest revision that this client has seen; no later answer may be older."""
+        """The highest revision that this client has seen. Later responses must not be older."""
         self.cluster = ""
         self._is_static = options.static is not None
         self._random = random
@@ -70,7 +81,7 @@ class Channel:
         self._connection: Connection | None = None
         self._has_connected = False
         self._refusal: Unauthenticated | None = None
-        """What the last node said, if it does not know this client's token."""
+        """The error from the last connection attempt, if the node rejected the token."""
         self._is_closed = False
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -78,32 +89,36 @@ class Channel:
         self._task: asyncio.Task[None]
 
     def open(self, listener: ChannelListener) -> None:
-        """Connect, and stay connected."""
+        """Start connecting in the background."""
         self._listener = listener
         self._task = self._loop.create_task(self._run(), name="waypost channel")
 
     @property
     def connection(self) -> Connection | None:
-        """The connection, if there is one now."""
+        """The open connection, or None while disconnected."""
         connection = self._connection
         return connection if connection is not None and connection.is_open else None
 
     @property
     def has_choice(self) -> bool:
-        """Whether the registry has several addresses."""
+        """Whether there is another address to fail over to."""
         return self._failover.has_choice
 
     @property
     def why_unreachable(self) -> str:
-        """Why each address has failed; empty until all of them have."""
+        """The failure reason for each address, or "" until all addresses have failed."""
         return self._failover.whys() if self._failover.has_tried_all else ""
 
     async def connected(self, *, patient: bool = True, insist: bool = False) -> Connection:
-        """Wait for a connection.
+        """Wait for an open connection and return it.
 
-        Raises ``Unavailable`` as soon as every address has failed, unless it is ``patient`` and
-        has been connected before: then the registry is expected to return, and the caller waits
-        until its own deadline.  With ``insist`` it always does.
+        Args:
+            patient: Keep waiting after all addresses have failed, provided that the channel has
+                been connected before. The caller must apply its own timeout.
+            insist: Keep waiting even if the channel has never been connected.
+
+        Raises:
+            Unavailable: The channel is closed, or all addresses have failed.
         """
         while True:
             if self._is_closed:
@@ -116,25 +131,25 @@ class Channel:
             await self._changed.wait()
 
     def unavailable(self) -> Unavailable:
-        """Make the error that says why there is no connection."""
+        """Build an error that explains why there is no connection."""
         if self._is_static:
             return Unavailable(
-                "with 'static:' there is no registry, and only the instances listed there: add "
-                "NAME=HOST:PORT to $WAYPOST, or give the address of a registry"
+                "A 'static:' address has no registry and only provides the listed instances. Add "
+                "NAME=HOST:PORT to $WAYPOST, or use the address of a registry."
             )
         if self._refusal is not None:
             return Unauthenticated(self._refusal.message)
         whys = self._failover.whys() or "not connected yet"
         return Unavailable(
-            f"no registry could be reached ({whys}): start one with 'waypost serve', or give the "
-            "address of yours, as an argument or as $WAYPOST"
+            f"Could not reach the registry ({whys}). Start one with 'waypost serve', or pass its "
+            "address as an argument or in $WAYPOST."
         )
 
     async def elsewhere(self, than: Connection, *, able: bool = False) -> Connection:
-        """Open a second connection, to another node; the caller closes it.
+        """Open a second connection to a different node. The caller must close it.
 
-        With ``able``, only a node that knows a leader will do, because others cannot serve what
-        needs a majority.  The node that the present one has recommended is tried first.
+        The node that the current node recommended is tried first. If ``able`` is set, nodes without
+        a leader are skipped, because they cannot serve requests that need a quorum.
         """
         whys: list[str] = []
         others = self._failover.others
@@ -148,29 +163,29 @@ class Channel:
                 whys.append(f"{address}: {error}")
                 continue
             if _is_same_node(other, than):
-                other.abort("it is the same node under another name")
+                other.abort("same node at a different address")
             elif able and other.welcome.members and not other.welcome.leader:
-                other.abort("it knows of no leader")
-                whys.append(f"{address}: it knows of no leader")
+                other.abort("the node has no leader")
+                whys.append(f"{address}: the node has no leader")
             else:
                 return other
         raise Unavailable("no other node answers: " + ("; ".join(whys) or "there is none"))
 
     def saw(self, revision: Revision) -> None:
-        """Note the revision of an answer."""
+        """Record the revision of a response."""
         self.seen = max(self.seen, revision)
 
     def leave(self) -> None:
-        """Move to another node, if there is one, because this one cannot do its work."""
+        """Request a failover to another node, if one is available."""
         if not self._leave.done():
             self._leave.set_result(None)
 
     def hurry(self, within_ms: int) -> None:
-        """After a lost connection, never wait longer than that before the next attempt."""
+        """Cap the delay between reconnection attempts at ``within_ms``."""
         self._failover.hurry(within_ms)
 
     async def close(self) -> None:
-        """End the connection after everything that was sent, and make no other."""
+        """Flush and close the connection, and stop reconnecting."""
         self._is_closed = True
         self._warn_of_end(0)
         if self._spreading is not None:
@@ -200,7 +215,7 @@ class Channel:
                 await self._stay(connection)
 
     async def _stay(self, connection: Connection) -> None:
-        """Use a connection, and its successors, until one is lost."""
+        """Use a connection, switching nodes on request, until the current connection is lost."""
         self._use(connection)
         while True:
             first: list[asyncio.Future[str] | asyncio.Future[None]]
@@ -222,7 +237,7 @@ class Channel:
         why = connection.closed.result()
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
-        log.warning("lost the registry at %s: %s", connection.address, why)
+        log.warning("Lost the connection to the registry at %s (%s).", connection.address, why)
         self._listener.disconnected()
         self._notify_waiters()
 
@@ -234,29 +249,29 @@ class Channel:
         try:
             other = await self.elsewhere(connection, able=True)
         except Unavailable as error:
-            log.info("%s is to be left, and %s", connection.address, error)
+            log.info("Cannot fail over from %s. %s", connection.address, error)
             return None
         if was_silent and connection.is_open and not connection.is_silent:
-            other.abort("the node that was silent has spoken")
+            other.abort("the previous node is responding again")
             connection.was_only_slow()
             return None
         return other
 
     def _hand_over(self, connection: Connection, successor: Connection) -> None:
-        """End the old connection once the session is attached over the new one.
+        """Close the old connection once the session is attached to the new connection.
 
-        Until then the old one keeps the session alive, so that no consumer sees its instances go.
+        Until then, the old connection keeps the session alive, so consumers see no interruption.
         """
 
         def end(_: object = None) -> None:
             late.cancel()
             if connection.is_silent:
-                connection.abort("it is silent, and another node took over")
+                connection.abort("failed over from an unresponsive node")
             else:
                 connection.retire(RETIRE_S)
 
         late = self._loop.call_later(HAND_OVER_S, end)
-        # Not at once: the listener sends its first requests at the end of this turn of the loop.
+        # Defer this, because the listener sends its first requests later in this loop iteration.
         self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
     def _still_here(self, connection: Connection) -> None:
@@ -275,17 +290,17 @@ class Channel:
         self._warn_of_end(connection.welcome.token_left_ms)
         self._has_connected = True
         self._refusal = None
-        log.info("connected to the registry at %s", connection.address)
+        log.info("Connected to the registry at %s.", connection.address)
         self._listener.connected(connection)
         self._notify_waiters()
 
     def _warn_of_end(self, left_ms: int) -> None:
-        """Log in good time that the token ends, unless it never does."""
+        """Schedule a warning before the token expires. A ``left_ms`` of 0 means no expiry."""
         if self._token_warning is not None:
             self._token_warning.cancel()
         if left_ms:
             early_ms = min(left_ms, WARN_OF_END_MS)
-            text = "the token in $WAYPOST ends in %.0f h: ask an admin for a new one"
+            text = "The token in $WAYPOST expires in %.0f h. Ask an admin for a new one."
             self._token_warning = self._loop.call_later(
                 (left_ms - early_ms) / 1000, log.warning, text, early_ms / 3_600_000
             )
@@ -296,14 +311,16 @@ class Channel:
             try:
                 members += parse_addresses(text)
             except Invalid as error:
-                log.info("%s names a member that cannot be: %s", connection.address, error)
+                log.info(
+                    "Ignoring an invalid member address from %s. %s", connection.address, error
+                )
         has_found = bool(self._failover.learn(members))
         if has_found and not self._has_connected:
             wait_s = SPREAD_S * (0.5 + self._random())
             self._spreading = self._loop.call_later(wait_s, self._spread)
 
     def _spread(self) -> None:
-        """Move to another node, unless this client is in the share that should stay at this one."""
+        """Move to another node with probability 1 - 1/n, which spreads clients over n nodes."""
         if self._random() * len(self._failover.others) >= 1:
             self.leave()
 

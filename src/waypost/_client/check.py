@@ -1,6 +1,7 @@
-"""A health check as a provider asks for it, and what it means for one instance.
+"""Health check settings for providers, and their conversion to the registry's format.
 
-What is said relative to the instance (a path, a port) is completed when its host is known.  Pure.
+A target can be relative to the instance, such as a path or a port. It is completed once the
+instance's host is known. This module performs no I/O.
 """
 
 from collections.abc import Sequence
@@ -19,45 +20,64 @@ CheckDefinition = health_checks.Check
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, gc=False):
-    """What the registry shall look at, how often, and how long it waits; times are in seconds.
+    """A health check that the registry runs against an instance.
 
-    Exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp`` says what:
-    ``Check(http="/health")``, ``Check(tcp=True)``, ``Check(grpc="/orders", interval=5)``.
+    Set exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp``, as in ``Check(http="/health")``,
+    ``Check(tcp=True)`` or ``Check(grpc="/orders", interval=5)``.
+
+    Attributes:
+        http: The URL to request. "/path" uses the instance's host and port, and ":port/path" uses
+            its host.
+        tcp: The "host:port" to connect to. True uses the instance's host and port, and ":port" uses
+            its host.
+        grpc: The target of a gRPC health check, as "host:port" or "host:port/service". True and
+            "/service" use the instance's host and port, and ":port/service" uses its host.
+        mcp: The URL of an MCP endpoint to probe, in the same forms as ``http``.
+        interval: The time between probes, in seconds.
+        timeout: The time limit for a probe, in seconds. The default, 0, uses 10 seconds or the
+            interval, whichever is shorter. An explicit timeout may exceed the interval.
+        method: The method of an HTTP probe.
+        headers: The request headers of an HTTP probe.
+        body: The request body of an HTTP probe.
+        tls: Whether to use TLS for ``tcp``, ``grpc`` and relative URLs. For an absolute URL, the
+            scheme decides.
+        tls_skip_verify: Whether to skip verification of the server's certificate.
+        follow_redirects: Whether an HTTP probe follows redirects. If False, a redirect counts as a
+            failure.
+        up_after: The number of consecutive successes after which the check passes again.
+        down_after: The number of consecutive failures after which the check is critical.
+        deregister_after: How long the check may be critical before the instance is deregistered, in
+            seconds. The default, 0, never deregisters it.
+        id: The id of the check within the instance. Defaults to the kind of check, with a number
+            added to duplicates, as in "http" and "http-2".
     """
 
     http: str = ""
-    """A URL; or ``/path`` of the instance, or ``:port/path`` of its host."""
     tcp: str | bool = False
-    """``host:port``; True for the instance's own, ``:port`` of its host."""
     grpc: str | bool = False
-    """``host:port`` or ``host:port/service``; True, ``/service`` or ``:port/service`` likewise."""
     mcp: str = ""
-    """Where an MCP server must answer a call of its protocol, written as for ``http``."""
     interval: float = health_checks.INTERVAL_MS_DEFAULT / 1000
     timeout: float = 0.0
-    """0 stands for 10, or for the interval if that is shorter; it may be longer than that."""
     method: str = "GET"
     headers: dict[str, str] = {}
     body: str = ""
     tls: bool = False
-    """Of ``tcp``, ``grpc`` and a relative ``http``; a URL says so itself."""
     tls_skip_verify: bool = False
     follow_redirects: bool = True
-    """Of ``http``: whether an answer of 301 and its like is followed, or critical."""
     up_after: int = 2
-    """So many good probes in a row before it passes again."""
     down_after: int = 2
-    """So many bad probes in a row before it is critical."""
     deregister_after: float = 0.0
-    """The instance is removed once it is critical for so long; 0 for never."""
     id: str = ""
-    """Its name among the instance's checks; by default its kind, numbered from the second on."""
 
 
 def checks_for(
     instance: Instance, given: Sequence[Check] | None
 ) -> tuple[health_checks.Check, ...] | None:
-    """The checks to register an instance with; None leaves its own.  Raises ``Invalid``."""
+    """Return the checks to register for an instance, or None to keep its existing checks.
+
+    Raises:
+        Invalid: A check is invalid.
+    """
     checks = None if given is None else complete_checks(given, instance.host, instance.port)
     return with_protocol_checks(instance, checks)
 
@@ -65,7 +85,7 @@ def checks_for(
 def complete_checks(
     given: Sequence[Check], host: str, port: int
 ) -> tuple[health_checks.Check, ...]:
-    """Fill in what the checks leave to the instance; raises ``Invalid`` for one that is wrong."""
+    """Resolve relative targets against ``host`` and ``port``, and validate the checks."""
     counts: dict[str, int] = {}
     made: list[health_checks.Check] = []
     for check in map(_as_http, given):
@@ -95,7 +115,7 @@ def complete_checks(
 
 
 def _as_http(check: Check) -> Check:
-    """An MCP check is an HTTP check with a certain request, which the registry recognises."""
+    """Convert an MCP check to the equivalent HTTP check, which the registry recognizes."""
     if not check.mcp or check.http:
         return check
     headers = check.headers | DISCOVER_HEADERS
@@ -108,8 +128,8 @@ def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckK
     requested = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
     if sum(requested) != 1:
         raise Invalid(
-            f"check: it has {sum(requested)} of http, tcp, grpc and mcp: give exactly one, such as "
-            "Check(http='/health') or Check(tcp=True)",
+            "A check needs exactly one of http, tcp, grpc and mcp, but this check has "
+            f"{sum(requested)}. For example, use Check(http='/health') or Check(tcp=True).",
             field="check",
         )
     own = join_host_port(host, port)

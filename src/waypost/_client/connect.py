@@ -1,4 +1,4 @@
-"""``waypost.connect``: the way in, for asyncio and for blocking code."""
+"""``waypost.connect``, the entry point for both asyncio and blocking clients."""
 
 import asyncio
 import os
@@ -25,20 +25,28 @@ def connect(
     connect_timeout: float = CONNECT_TIMEOUT_S,
     cache_dir: str | os.PathLike[str] | None = "auto",
 ) -> "Connector":
-    """Connect to a registry: ``async with`` gives a ``Registry``, ``with`` a ``BlockingRegistry``.
+    """Create a client for a registry.
 
-    ``address`` is ``host:port`` or ``waypost://host:port,host:port``, with ``TOKEN@`` before it if
-    the registry wants one, or ``@/path`` of a file that says so; by default what ``$WAYPOST`` says,
-    or else 127.0.0.1:8300.  ``timeout`` is for how many seconds a request may go on, retries
-    included, and ``connect_timeout`` for how many one address may take to answer.
+    Use the result in ``async with`` to get a ``Registry``, or in ``with`` to get a
+    ``BlockingRegistry``. The client connects in the background. Methods that need the registry wait
+    for the connection, and raise ``Unavailable`` if it cannot be established.
 
-    ``static:orders=127.0.0.1:8001`` stands for a registry that has only these instances.
+    Args:
+        address: The address or connection string of the registry, such as "host:port",
+            "waypost://host:port,host:port" or "TOKEN@host:port". "@/path" reads the connection
+            string from a file, and "static:orders=127.0.0.1:8001" uses fixed instances without a
+            registry. Defaults to ``$WAYPOST``, or to 127.0.0.1:8300 if that variable is not set.
+        timeout: The time limit for a request, including retries, in seconds.
+        connect_timeout: The time limit for connecting to one address, in seconds.
+        cache_dir: The directory that stores the last known instances of each service, for use while
+            the registry is unreachable. "auto" uses ``waypost`` under ``$XDG_CACHE_HOME`` or
+            ``~/.cache``. None disables the disk cache.
 
-    What was last known of each service is kept in ``cache_dir``, by default ``waypost`` under
-    ``$XDG_CACHE_HOME`` or ``~/.cache``; None keeps nothing.
+    Returns:
+        A context manager that opens the client on entry and closes it on exit.
 
-    Returns at once and connects in the background: what needs the registry waits for it, and raises
-    ``Unavailable`` if it cannot be reached.  Raises ``Invalid`` for an address that is none.
+    Raises:
+        Invalid: The address is malformed, its file is unreadable, or a timeout is not positive.
     """
     return Connector(connect_options(address, timeout, connect_timeout, cache_dir))
 
@@ -52,7 +60,8 @@ def connect_options(
     """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
     if timeout <= 0 or connect_timeout <= 0:
         raise Invalid(
-            f"timeout: {timeout:g} s and {connect_timeout:g} s to connect must both be above 0",
+            f"Both timeouts must be greater than 0, but timeout is {timeout:g} s and "
+            f"connect_timeout is {connect_timeout:g} s.",
             field="timeout",
         )
     address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
@@ -74,7 +83,11 @@ def connect_options(
 
 
 class Connector:
-    """A connection to be: use it in ``async with`` or in ``with``."""
+    """The result of ``waypost.connect``, which opens a client.
+
+    ``async with`` yields a ``Registry``, and ``with`` yields a ``BlockingRegistry``. The client is
+    closed at the end of the block.
+    """
 
     def __init__(self, options: ConnectOptions) -> None:
         self._options = options
@@ -90,7 +103,11 @@ class Connector:
         await self._registry.close()
 
     def blocking(self) -> BlockingRegistry:
-        """Open it for blocking code without a ``with`` block; whoever does closes it."""
+        """Create a blocking client without a ``with`` block.
+
+        Returns:
+            The client. Call its ``close`` method when done.
+        """
         return BlockingRegistry(self._options)
 
     def __enter__(self) -> BlockingRegistry:

@@ -1,14 +1,15 @@
-"""One TCP connection to one node of the registry: frames out, answers and events in.
+"""A native-protocol connection to one registry node.
 
-Everything that is sent in one turn of the event loop travels in one call of the transport.  Answers
-are matched by id, in whatever order they come.
+Frames that are sent during one event loop iteration are written to the transport together.
+Responses can arrive in any order, and are matched to requests by id.
 
-Always true: every request gets an answer, from the node or, when the connection ends, in the form
-of ``Unavailable`` (a write may outlive the connection; ``write_sender`` takes care of those).  At
-most ``UNDER_WAY_MAX`` requests are under way.  Each side hears from the other at least every
-``ping_ms``, and ends the connection after ``deadline_ms`` of silence, so that a half-open
-connection cannot last. ``on_silent`` is called well before that, because another node may answer
-meanwhile.
+Every request completes, either with a response or with ``Unavailable`` when the connection closes.
+Writes can outlive a connection, and ``write_sender`` retries them. ``request`` allows at most
+``UNDER_WAY_MAX`` requests in flight.
+
+Each side sends a frame at least every ``ping_ms`` and closes the connection after ``deadline_ms``
+of silence, which detects half-open connections. ``on_silent`` is called well before the deadline,
+so that the client can try another node.
 """
 
 import asyncio
@@ -39,47 +40,58 @@ from waypost.errors import (
 )
 
 UNDER_WAY_MAX: Final = 1024
+"""The maximum number of requests in flight. It matches the node's per-connection write limit."""
 SILENT_PINGS: Final = 2
-"""After so many times ``ping_ms`` of silence, the node owes the answer to a ping."""
+"""The number of silent ping intervals after which a node counts as unresponsive.
+
+A ping is sent after the first interval, so its response is overdue after the second.
+"""
 ID_MAX: Final = 2**32 - 1
+"""The largest frame id that fits the 32-bit field of the frame header."""
 TLS_PATIENCE: Final = 3
-"""Handshakes queue when a node has failed.  A client that gives up too soon has to queue again."""
+"""The factor by which TLS extends the connect timeout.
+
+Handshakes queue up after a node fails, and a client that times out early has to queue again.
+"""
 TIMEOUT_STEPS: Final = 4
+"""The number of steps in ``_response_timeout``. One local stall uses at most a quarter of it."""
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
 
 FrameHandler = Callable[[int, int, bytes], None]
-"""Takes an event of a watch: its kind, the watch's id, and its body."""
+"""A callback for watch events, which receives the frame kind, the watch id and the body."""
 
 
 OnWritten = Callable[["Connection", int, int, bytes], None]
-"""Takes an answer to a write: the connection that it came over, its kind, its id and its body."""
+"""A callback for write responses, which receives the connection, frame kind, id and body."""
 
 
 class ClientOrigin:
-    """Who a client is to the registry, over all its connections, and the ids of its frames.
+    """A client's id, credentials and frame counter, shared by all of its connections.
 
-    The registry knows a write by the client and the id of its frame, so an id is never given twice:
-    not on another connection either, and not for anything else.
+    The registry deduplicates writes by client id and frame id, so a frame id must never be reused,
+    even on another connection.
     """
 
     __slots__ = ("_last_id", "client", "registry")
 
     def __init__(self, registry: ConnectionString | None = None) -> None:
-        """``registry`` has the token that its connections show, if it has one."""
+        """Generate a client id. ``registry`` provides the token to authenticate with, if any."""
         self.client = secrets.token_urlsafe(12)
         self.registry = registry
         self._last_id = 0
 
     def next_id(self) -> int:
-        """Give an id that no frame of this client has had."""
-        assert self._last_id < ID_MAX, "a client has 2**32 - 1 frames: open another one"
+        """Return a frame id that this client has not used before."""
+        assert self._last_id < ID_MAX, (
+            "The client has used all 2**32 - 1 frame ids. Open a new client."
+        )
         self._last_id += 1
         return self._last_id
 
 
 class Connection(asyncio.Protocol):
-    """The client's side of one connection; made by ``open_connection``."""
+    """The client side of one connection. Create it with ``open_connection``."""
 
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
         loop = asyncio.get_running_loop()
@@ -91,18 +103,18 @@ class Connection(asyncio.Protocol):
         self.on_silent: Callable[[], None] = _nothing
         self.is_going_away = False
         self.redirect_address = ""
-        """The address of a node with fewer clients, if the node named one."""
+        """The address of a less loaded node, if this node recommended one."""
         self.on_moved: Callable[[], None] = _nothing
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
         self.next_id = origin.next_id
         self.closed: asyncio.Future[str] = loop.create_future()
-        """Done when the connection has ended; its result says why."""
+        """A future that resolves to the close reason when the connection closes."""
         self.opened_at = self.last_contact_at = self._last_sent_at = loop.time()
-        """On the event loop's clock, in seconds."""
+        """Timestamps on the event loop's clock, in seconds."""
         self._missed_s = 0.0
-        """For how long this process itself stood still since it last heard the node."""
+        """How long this process was stalled since it last received data from the node."""
         self._look_at = 0.0
-        """When the connection is checked next."""
+        """The scheduled time of the next liveness check."""
         self._silent_pings = SILENT_PINGS
         self._loop = loop
         self._transport: asyncio.Transport | None = None
@@ -118,20 +130,20 @@ class Connection(asyncio.Protocol):
         self._is_retiring = False
         self._why = ""
 
-    # RequestSender
+    # Requests
 
     async def request(self, kind: int, body: bytes = b"") -> bytes:
-        """Send a request and return the body of its answer, or raise the fault's error."""
+        """Send a request and return the response body, or raise the error that the node sent."""
         async with self._slots:
             await self._can_send.wait()
             return await self.start_request(kind, body)
 
     async def fence(self) -> None:
-        """Return once everything that the node had sent before now has been processed."""
+        """Wait until all frames that the node has sent so far have been processed."""
         await self.request(wire.PING)
 
     def start_request(self, kind: int, body: bytes = b"") -> "asyncio.Future[bytes]":
-        """Send a request, however many are under way; the future is the body of its answer."""
+        """Send a request without flow control, and return a future for the response body."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         if not self.is_open:
             future.set_exception(self._gone())
@@ -143,27 +155,27 @@ class Connection(asyncio.Protocol):
         return future
 
     def send_write(self, write_id: int, body: bytes) -> None:
-        """Send a write; ``on_written`` gets the answer, if it comes over this connection."""
+        """Send a write. If the response arrives on this connection, ``on_written`` receives it."""
         if self.is_open:
             self._written.add(write_id)
             self.send_frame(wire.WRITE, write_id, body)
 
     def send_frame(self, kind: int, frame_id: int, body: bytes = b"") -> None:
-        """Send a frame that needs no answer; does nothing when the connection has ended."""
+        """Queue a frame for sending, or drop it if the connection is closed."""
         if self.is_open:
             self._outbox.append(encode_frame(kind, frame_id, body))
             self._flush_soon()
 
-    # Ending
+    # State and closing
 
     @property
     def is_open(self) -> bool:
-        """Whether it can still be used."""
+        """Whether the connection is established and not closing."""
         return self._transport is not None and not self._why
 
     @property
     def is_silent(self) -> bool:
-        """Whether the node should have been heard from by now."""
+        """Whether a response to a ping is overdue."""
         return self._silent_s >= self._silent_pings * self.welcome.ping_ms / 1000
 
     @property
@@ -171,21 +183,21 @@ class Connection(asyncio.Protocol):
         return self._loop.time() - self.last_contact_at - self._missed_s
 
     def was_only_slow(self) -> None:
-        """Allow twice the silence from now on: the node has answered after all."""
+        """Double the tolerated silence, because the node turned out to be slow rather than down."""
         self._silent_pings *= 2
 
     @property
     def local_host(self) -> str:
-        """The address of this process on this connection, for others to connect to."""
+        """The local IP address of this connection, which is the default host of instances."""
         assert self._transport is not None
         host = str(self._transport.get_extra_info("sockname")[0])
         address = ipaddress.ip_address(host.partition("%")[0])
         if address.version == 4 and address.is_loopback:
-            return "127.0.0.1"  # not 127.0.1.1, where Debian puts the host's own name
+            return "127.0.0.1"  # Avoid 127.0.1.1, which Debian uses for the host name.
         return host
 
     def close(self, why: str = "closed by this client") -> None:
-        """End it after everything that was sent."""
+        """Flush the queued frames and close the connection."""
         if self.is_open:
             assert self._transport is not None
             self._flush()
@@ -198,22 +210,22 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def drop_in_child(self, null: int) -> None:
-        """Let go of the socket in a forked child, without a word to the node."""
+        """Release the socket in a forked child without affecting the parent's connection."""
         if self._transport is not None:
             os.dup2(null, self._transport.get_extra_info("socket").fileno(), inheritable=False)
-            self._why = "inherited by a forked process, which must open its own"
+            self._why = "inherited from the parent process"
 
     def wait_for_responses(self) -> "asyncio.Future[list[bytes | BaseException]]":
-        """Done once every request so far has been answered, or never will be."""
+        """Return a future that resolves when all pending requests have completed or failed."""
         return asyncio.gather(*self._pending.values(), return_exceptions=True)
 
     def retire(self, within_s: float) -> None:
-        """End it once all answers have come that are still due, or the time is up."""
+        """Close the connection after the outstanding responses arrive, or after ``within_s``."""
         self._is_retiring = True
-        self._loop.call_later(within_s, self.close, "another node took over")
+        self._loop.call_later(within_s, self.close, "switched to another node")
         self._close_if_retired()
 
-    # asyncio calls these
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -227,17 +239,17 @@ class Connection(asyncio.Protocol):
             for frame in self._reader.feed(data):
                 self._take(*frame)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            self.abort(f"it does not speak the protocol: {error}")
+            self.abort(f"protocol violation: {error}")
 
     def pause_writing(self) -> None:
-        """Hold requests back: the node reads more slowly than this client writes."""
+        """Pause new requests, because the node is reading more slowly than the client writes."""
         self._can_send.clear()
 
     def resume_writing(self) -> None:
         self._can_send.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail all requests that still wait for an answer."""
+        """Fail all pending requests."""
         self._why = self._why or (f"connection lost: {exc}" if exc else "closed by the registry")
         self._transport = None
         if self._watchman is not None:
@@ -250,7 +262,7 @@ class Connection(asyncio.Protocol):
         if not self.closed.done():
             self.closed.set_result(self._why)
 
-    # In
+    # Receiving
 
     def _take(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind in _EVENTS:
@@ -292,7 +304,7 @@ class Connection(asyncio.Protocol):
             self.on_event(wire.FAULT, frame_id, body)
         self._close_if_retired()
 
-    # Out
+    # Sending
 
     def _flush_soon(self) -> None:
         if not self._is_flush_due:
@@ -309,17 +321,18 @@ class Connection(asyncio.Protocol):
     # Liveness
 
     def keep_alive(self) -> None:
-        """Exchange pings from now on, at the interval that the welcome names."""
+        """Start sending pings at the interval that the node specified in the handshake."""
         self._look_at = self._loop.time()
         self._look()
 
     def _look(self) -> None:
         ping_s = self.welcome.ping_ms / 1000
         now = self._loop.time()
-        self._missed_s += now - self._look_at  # what arrived meanwhile may be unread
+        # Data that arrived during a local stall may be unread.
+        self._missed_s += now - self._look_at
         silent_s = self._silent_s
         if silent_s >= self.welcome.deadline_ms / 1000:
-            self.abort(f"nothing heard for {silent_s:.1f} s")
+            self.abort(f"no data received for {silent_s:.1f} s")
             return
         if self.is_silent:
             self.on_silent()
@@ -328,24 +341,26 @@ class Connection(asyncio.Protocol):
         self._look_at = now + ping_s / 2
         self._watchman = self._loop.call_at(self._look_at, self._look)
 
-    # Ending, continued
+    # Helpers for closing
 
     def _close_if_retired(self) -> None:
         is_owed = not all(future.done() for future in self._pending.values())
         if self._is_retiring and not (is_owed or self._written):
-            self.close("another node took over")
+            self.close("switched to another node")
 
     def _gone(self) -> Unavailable:
-        return Unavailable(f"{self.address}: {self._why or 'not connected'}")
+        return Unavailable(
+            f"The connection to {self.address} is closed ({self._why or 'not connected'})."
+        )
 
 
 @asynccontextmanager
 async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
-    """A time limit that counts only time in which this process could have heard an answer.
+    """Apply a timeout that discounts stalls of this process.
 
-    A process with thousands of clients, or on a busy machine, takes up late what came in time.  If
-    that were held against the nodes, it would give up connections that stand and make new ones,
-    which takes longer still.  So time passes in steps, and a step that took longer counts once.
+    A process with thousands of clients, or on a busy machine, may read a response long after it
+    arrived. A plain timeout would then drop working connections, and reconnecting would add more
+    load. This timeout therefore advances in steps, and a delayed step still counts as one step.
     """
     loop = asyncio.get_running_loop()
     step_s = timeout_s / TIMEOUT_STEPS
@@ -368,7 +383,13 @@ async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
 
 
 async def open_connection(address: Address, timeout_s: float, origin: ClientOrigin) -> Connection:
-    """Connect and greet the node; raises ``Unavailable``, or the error of a node that refuses."""
+    """Connect to a node and perform the handshake.
+
+    Raises:
+        Unavailable: The connection failed. The message is a short cause, which callers embed in
+            their own message together with the address.
+        WaypostError: The node rejected the handshake.
+    """
     registry = None if origin.registry is None else origin.registry.present()
     token, fingerprint = ("", "") if registry is None else (registry.token, registry.fingerprint)
     connection = Connection(address, origin)
@@ -381,25 +402,25 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
             body = await connection.start_request(wire.HELLO, wire.encode(hello))
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:
-        what = "connected, but not welcomed" if connection.is_open else "no answer"
+        what = "connected, but no handshake response" if connection.is_open else "no response"
         connection.abort(f"{what} within {timeout_s:g} s")
         raise Unavailable(f"{what} within {timeout_s:g} s") from None
     except OSError as error:
         raise Unavailable(_why(error)) from error
     except UnicodeError as error:
-        raise Unavailable(f"not a host name: {error}") from error
+        raise Unavailable(f"invalid host name: {error}") from error
     except msgspec.MsgspecError as error:
-        connection.abort(f"its welcome cannot be read: {error}")
-        raise Unavailable(f"its welcome cannot be read: {error}") from error
+        connection.abort(f"invalid handshake response: {error}")
+        raise Unavailable(f"invalid handshake response: {error}") from error
     except BaseException:
-        connection.abort("given up")
+        connection.abort("connection attempt aborted")
         raise
     connection.keep_alive()
     return connection
 
 
 def error_of(fault: wire.Fault) -> WaypostError:
-    """Make the error that a fault stands for; an unknown code makes a plain ``WaypostError``."""
+    """Convert a fault frame to an exception. An unknown code yields a plain ``WaypostError``."""
     kind = ERRORS_BY_CODE.get(fault.code)
     if kind is None:
         return WaypostError(f"{fault.message} ({fault.code})")
@@ -413,15 +434,15 @@ def error_of(fault: wire.Fault) -> WaypostError:
 def _why(error: OSError) -> str:
     if isinstance(error, socket.gaierror) or error.errno is None:
         return (error.strerror or str(error)).lower()
-    return os.strerror(error.errno).lower()  # asyncio's own words repeat the address
+    return os.strerror(error.errno).lower()  # asyncio's message repeats the address.
 
 
 def _ignore(kind: int, frame_id: int, body: bytes) -> None:
-    """Take an event that nobody asked for."""
+    """Discard an event while no handler is installed."""
 
 
 def _nobodys(connection: Connection, kind: int, write_id: int, body: bytes) -> None:
-    """Take an answer to a write that nobody waits for any more."""
+    """Discard a write response while no handler is installed."""
 
 
 def _nothing() -> None:
@@ -432,11 +453,11 @@ _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 
 
 def _let_go_in_child() -> None:
-    """Let go of the connections that a forked child has from its parent, without a word on them.
+    """Release the connections that a forked child inherited, without sending anything.
 
-    It must not keep them open either: the registry would believe the parent alive after it died.
-    Each socket is replaced by /dev/null, under the same number: the other side notices nothing, and
-    whatever still refers to the number in the child closes something harmless.
+    If the child kept them open, the registry would not notice when the parent dies. Each socket is
+    replaced by /dev/null under the same file descriptor. The node sees no change, and any code in
+    the child that later closes the descriptor does no harm.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for connection in list(_connections):

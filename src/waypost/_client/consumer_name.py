@@ -1,4 +1,4 @@
-"""What this process calls itself as a consumer, for the graph of who calls whom."""
+"""Determines the name of this process in the service dependency graph."""
 
 import os
 import sys
@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 served: Final[list[str]] = []
-"""The services that hooks serve in this process."""
+"""The services that server hooks have registered in this process."""
 
 
 def own_name() -> str:

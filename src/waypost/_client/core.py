@@ -41,7 +41,7 @@ ZONE_VARIABLE: Final = "WAYPOST_ZONE"
 
 
 class ClientCore:
-    """Creates the parts of a client, passes connection events to them, and closes them."""
+    """Creates a client's components, forwards connection events to them, and closes them."""
 
     def __init__(
         self,
@@ -50,14 +50,14 @@ class ClientCore:
         client_loop: ClientLoop | None = None,
         program: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        """Runs on ``client_loop``, or without one on the event loop that makes it.
+        """Start a client on ``client_loop``, which defaults to the running event loop.
 
-        ``program`` is the event loop that serves the instances registered here: they are critical
-        while it stands still, and this client is closed when it is closed.
+        ``program`` is the application's event loop. The client reports its instances as critical
+        while that loop is blocked, and closes itself when that loop is closed.
         """
         self._client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
         self.site_names: tuple[str, ...] | None = None
-        """The registry's site, then those that it watches; None while that is not known."""
+        """The registry's site name followed by its linked sites, or None until they are known."""
         self.timeout_s = options.timeout_s
         self._services: dict[tuple[object, ...], LiveService] = {}
         name = ",".join(sorted(map(str, options.addresses)))
@@ -85,7 +85,7 @@ class ClientCore:
 
     @property
     def is_closing(self) -> bool:
-        """Whether closing has begun."""
+        """Whether ``close`` has been called."""
         return self._closing is not None
 
     def service(
@@ -144,7 +144,7 @@ class ClientCore:
 
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:
-        """Wait so long for the first connection.  Until there is one, no sites are assumed."""
+        """Wait up to ``wait_s`` for the site names, and assume no sites if the wait fails."""
         try:
             async with asyncio.timeout(wait_s):
                 await self.channel.connected(patient=False)
@@ -153,17 +153,23 @@ class ClientCore:
 
     @on_client_loop
     async def inspect(self, request: wire.Inspect) -> bytes:
-        """Ask for the history or an overview; the answer is JSON, as in ``docs/console.md``."""
+        """Request diagnostics, such as the history, and return them as JSON.
+
+        See ``docs/console.md`` for the format.
+        """
         return wire.decode_bytes(await self.requests.send(wire.INSPECT, lambda: request))
 
     async def close(self, drain: float | None = None) -> None:
         """Deregister and disconnect, after draining for up to ``drain`` seconds if it is set."""
-        with suppress(Unavailable):  # it is closed already, and its thread has ended
+        with suppress(Unavailable):  # The client is already closed, and its thread has exited.
             await self._closed(drain)
 
     @on_client_loop
     async def disconnect(self) -> None:
-        """Close without deregistering: within their grace, another process may go on with them."""
+        """Close without deregistering, so that another process can take over the instances.
+
+        The instances stay registered for the grace period.
+        """
         await self.channel.close()
         self.disconnected()
         await self.close()
@@ -172,7 +178,7 @@ class ClientCore:
     async def _closed(self, drain: float | None) -> None:
         if self._closing is None:
             self._closing = asyncio.create_task(self._close(drain))
-        # It goes on when the caller stops waiting, as a cancelled task does.
+        # Finish closing even if the calling task is canceled.
         await asyncio.shield(self._closing)
 
     async def _close(self, drain: float | None) -> None:
@@ -196,20 +202,20 @@ class ClientCore:
             has_closed(self)
 
     def _close_soon(self) -> None:
-        """Close this client: the program's event loop was closed, and cannot do it."""
+        """Start closing the client, because the application's event loop has been closed."""
         self._closing = self._closing or asyncio.create_task(self._close(None))
 
-    # The channel calls these
+    # ChannelListener callbacks
 
     def connected(self, connection: Connection) -> None:
-        """A connection stands: attach, register and watch, all in one breath."""
+        """Restore the session, registrations and watches on a new connection."""
         self.site_names = connection.welcome.sites
         self.writes.connected(connection)
         self.session.connected(connection)
         self.views.connected(connection)
 
     def disconnected(self) -> None:
-        """There is no connection."""
+        """Notify the components that the connection was lost."""
         self.writes.disconnected()
         self.session.disconnected()
         self.views.disconnected()
@@ -218,7 +224,7 @@ class ClientCore:
 def open_core(
     options: ConnectOptions, program: asyncio.AbstractEventLoop | None = None
 ) -> ClientCore:
-    """Open a client on the thread for clients."""
+    """Open a client on the shared client thread."""
     return open_client(
         lambda client_loop: ClientCore(options, client_loop=client_loop, program=program)
     )
@@ -227,5 +233,5 @@ def open_core(
 async def _drained(registration: Registration, deadline: float) -> None:
     try:
         await registration.drain(deadline)
-    except WaypostError as error:  # it is deregistered all the same
-        log.warning("%s was not drained: %s", registration.instance.id, error)
+    except WaypostError as error:  # The instance is deregistered regardless.
+        log.warning("Could not drain %s. %s", registration.instance.id, error)

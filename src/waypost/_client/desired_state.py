@@ -1,17 +1,20 @@
-"""What this process wants registered, and what must be sent so that it is.
+"""Tracks the instances that a client should have registered, and the commands to get there.
 
-Each instance has a version that grows with each change of what is wanted of it, and the version
-that the registry last acknowledged.  What differs is due.  What the registry turns out not to have
-is due again, so that registering, changing, leaving and coming back after a failure are one rule
-and not four.
+Each instance has a version that increases with every local change, and the last version that the
+registry acknowledged. A command is due whenever the two differ. If the registry has lost an
+instance, its acknowledged version is reset. This one rule covers registration, updates,
+deregistration and recovery.
 
-A command that was under way when a connection was lost still is: it will be sent again, as the same
-write, until it is answered.  Its answer may tell of a time before the session was attached anew;
-then what the session held at that moment is the later news.
+A command stays in flight when the connection is lost, and is resent as the same write until a
+response arrives. That response may predate the session's latest attachment. In that case, the
+instance list from the attachment takes precedence.
 
-Always true: at most one command per instance is under way, so what is acknowledged is never older
-than what was acknowledged before; an instance that another process has taken over by a newer
-incarnation is never registered again.  Knows no clock and no connection.
+Invariants:
+
+- At most one command per instance is in flight, so acknowledgments arrive in order.
+- An instance that was superseded by a newer incarnation is never registered again.
+
+This module performs no I/O and reads no clock.
 """
 
 from collections.abc import Iterator, Mapping
@@ -36,15 +39,16 @@ from waypost.errors import (
 from waypost.model import Health, Instance, Revision, SessionId
 
 RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
+"""The state of a registration. See ``Registration.state``."""
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
-"""Refusals of a deregistration that mean that the instance is gone already."""
+"""The error codes that show that a deregistered instance was already gone."""
 HOST_TO_FIND: Final = "to-be-found"
-"""Placeholder for this process's own address, until its first connection shows it."""
-WHY_STILL: Final = "its event loop stands still"
+"""A placeholder host, which is replaced by the local address of the first connection."""
+WHY_STILL: Final = "the provider's event loop is blocked"
 
 
 class DesiredInstance:
-    """One instance as this process wants it to be registered."""
+    """The desired state of one instance, and its progress toward that state."""
 
     __slots__ = (
         "acknowledged",
@@ -71,25 +75,25 @@ class DesiredInstance:
         checks: tuple[Check, ...] | None = None,
     ) -> None:
         self.instance = instance
-        """Its incarnation is 0 until the registry has given it one."""
+        """The instance. Its incarnation is 0 until the registry assigns one."""
         self.session = session
         self.health: Health = health
         self.checks = checks
-        """All checks that it is to have; None if this process never mentioned any."""
+        """The complete list of health checks, or None if the provider never specified any."""
         self.why = ""
         self.is_still = False
-        """The provider's event loop stands still, so the instance is critical."""
+        """Whether the provider's event loop is blocked, which makes the instance critical."""
         self.version = 1
         self.acknowledged = 0
         self.under_way: Due | None = None
         self.missed_at: Revision = 0
-        """The revision at which the session was attached without it."""
+        """The revision of the latest attachment at which the session lacked this instance."""
         self.newer = 0
-        """The incarnation with which another process took the id over, if one did."""
+        """The incarnation of the process that took over the id, or 0."""
         self.has_been_sent = False
         self.state: RegistrationState = "pending"
         self.error: WaypostError | None = None
-        """Why it is not registered any more, if that was not wanted."""
+        """The error that ended the registration, if any."""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -97,12 +101,12 @@ class DesiredInstance:
 
     @property
     def has_ended(self) -> bool:
-        """Whether nothing more will be sent for it."""
+        """Whether the registration has reached a final state."""
         return self.state in ("left", "superseded", "refused")
 
 
 class Due(msgspec.Struct, frozen=True, eq=False):
-    """A command that must be sent, and the version of the instance that it brings about."""
+    """A command to send, and the instance version that it applies."""
 
     desired: DesiredInstance
     version: int
@@ -110,7 +114,7 @@ class Due(msgspec.Struct, frozen=True, eq=False):
 
 
 class DesiredState:
-    """All instances that one client wants registered."""
+    """The desired state of all instances of one client."""
 
     __slots__ = ("_instances",)
 
@@ -124,15 +128,16 @@ class DesiredState:
         return len(self._instances)
 
     def find(self, service: str, instance_id: str) -> DesiredInstance | None:
-        """Give an instance, if this client wants it registered."""
+        """Return the instance with this id, or None if this client does not own it."""
         return self._instances.get((service, instance_id))
 
     def add(self, desired: DesiredInstance) -> None:
-        """Add an instance; raises ``Invalid`` if this client has registered that id already."""
+        """Add an instance, or raise ``Invalid`` if this client has already registered its id."""
         if desired.key in self._instances:
             raise Invalid(
-                f"id: {desired.instance.id!r} of {desired.instance.service!r} is registered by "
-                "this client already: use its registration, or another id",
+                f"This client has already registered instance {desired.instance.id!r} of "
+                f"{desired.instance.service!r}. Use the existing registration, or choose another "
+                "id.",
                 field="id",
             )
         self._instances[desired.key] = desired
@@ -146,10 +151,12 @@ class DesiredState:
         why: str | None = None,
         checks: tuple[Check, ...] | None = None,
     ) -> None:
-        """Change what is wanted; if the registration has ended, raises why."""
+        """Update the desired state of an instance, or raise if its registration has ended."""
         self._check(desired)
         if instance is not None:
-            assert (instance.service, instance.id) == desired.key, "an identity does not change"
+            assert (instance.service, instance.id) == desired.key, (
+                "The service and id of an instance must not change."
+            )
             desired.instance = instance
         desired.health = health or desired.health
         desired.why = desired.why if why is None else why
@@ -157,25 +164,25 @@ class DesiredState:
         desired.version += 1
 
     def pause_process(self, is_still: bool) -> None:
-        """Note whether the event loop that serves them stands still."""
+        """Record whether the application's event loop is blocked."""
         for desired in self._instances.values():
             if desired.session and desired.state != "leaving" and desired.is_still != is_still:
                 desired.is_still = is_still
                 desired.version += 1
 
     def located(self, host: str) -> None:
-        """Fill in this process's address for instances that were registered without one."""
+        """Set the host of the instances that were registered without one."""
         for desired in self._instances.values():
             if desired.instance.host == HOST_TO_FIND:
                 desired.instance = msgspec.structs.replace(desired.instance, host=host)
 
     def assume(self, desired: DesiredInstance, health: Health, why: str) -> None:
-        """Adopt a health that another request brings about, without a command of its own."""
+        """Record a health state that a separate request sets, without making a command due."""
         self._check(desired)
         desired.health, desired.why = health, why
 
     def leave(self, desired: DesiredInstance) -> None:
-        """Deregister an instance, unless its registration has ended already."""
+        """Mark an instance for deregistration, unless its registration has already ended."""
         if desired.has_ended or desired.state == "leaving":
             return
         if desired.has_been_sent:
@@ -186,11 +193,11 @@ class DesiredState:
 
     @property
     def is_busy(self) -> bool:
-        """Whether anything is under way."""
+        """Whether any command is in flight."""
         return any(desired.under_way is not None for desired in self._instances.values())
 
     def due(self, count: int | None = None) -> list[Due]:
-        """Return the commands that must be sent now, at most ``count``; they are under way then."""
+        """Return up to ``count`` commands that are due, and mark them as in flight."""
         taken: list[Due] = []
         for desired in self._instances.values():
             if len(taken) == count:
@@ -202,15 +209,16 @@ class DesiredState:
         return taken
 
     def forgotten(self) -> None:
-        """Make everything due again: the registry has lost its data, or is another one."""
+        """Mark all instances as due, because the registry lost its data or was replaced."""
         for desired in self._instances.values():
             desired.acknowledged = 0
             desired.missed_at = 0
 
     def attached(self, revision: Revision, holds: Mapping[tuple[str, str], int] | None) -> None:
-        """Note that the session is attached, and which incarnations it holds (None: unknown).
+        """Mark the instances that are missing from a newly attached session as due.
 
-        Instances that it does not hold any more are due again.
+        ``holds`` maps the session's instances to their incarnations, or is None if they are
+        unknown.
         """
         for desired in self._instances.values():
             if not desired.session:
@@ -221,7 +229,7 @@ class DesiredState:
                 desired.missed_at = revision
 
     def superseded(self, by: Holding) -> DesiredInstance | None:
-        """Note that another process took an id over; returns the instance that ended by that."""
+        """Record that another process took over an id, and return the instance if this ends it."""
         desired = self.find(by.service, by.id)
         if desired is None or desired.state == "leaving":
             return None
@@ -229,27 +237,27 @@ class DesiredState:
         return desired if self._stands_down(desired) else None
 
     def failed(self, due: Due) -> None:
-        """Make a command due again that was not carried out, or perhaps not."""
+        """Make a command due again after it failed or its outcome is unknown."""
         if due.desired.under_way is due:
             due.desired.under_way = None
 
     def postpone(self, desired: DesiredInstance) -> None:
-        """Let the commands of all others be due before this one's."""
+        """Move an instance to the end of the sending order."""
         if self._instances.pop(desired.key, None) is not None:
             self._instances[desired.key] = desired
 
     def refused(self, due: Due, error: WaypostError) -> None:
-        """End the registration of a command that will never succeed."""
+        """End a registration, because its command failed permanently."""
         if due.desired.under_way is due:
             due.desired.under_way = None
             due.desired.error = error
             self._end(due.desired, "refused")
 
     def completed(self, due: Due, outcome: Outcome, revision: Revision) -> bool:
-        """Note the outcome of a command; returns whether the session must be attached again."""
+        """Record the outcome of a command. Return True if the session must be reattached."""
         desired = due.desired
         if desired.under_way is not due:
-            return False  # it has been given up since
+            return False  # The command was abandoned in the meantime.
         desired.under_way = None
         if isinstance(outcome, Refused):
             return self._refused(due, outcome)
@@ -270,7 +278,7 @@ class DesiredState:
         if refused.code == UnknownSession.code:
             return True
         if refused.code == TooOld.code:
-            return False  # nobody knows what became of it: it is due again, as another write
+            return False  # The outcome is unknown, so resend the command as a new write.
         if isinstance(due.command, Deregister) and refused.code in _GONE:
             self._end(desired, "left")
             return False
@@ -281,10 +289,10 @@ class DesiredState:
     def _stands_down(self, desired: DesiredInstance) -> bool:
         own = desired.instance.incarnation
         if not 0 < own < desired.newer:
-            return False  # not told yet which it has, or it is the newer one itself
+            return False  # Our incarnation is still unknown, or is the newer one.
         desired.error = Superseded(
-            f"incarnation: {desired.instance.id!r} was taken over by {desired.newer}, newer than "
-            f"{own}: another process has registered this id, so this one is registered no more"
+            f"Another process has taken over instance {desired.instance.id!r} with incarnation "
+            f"{desired.newer}, which is newer than {own}. This registration has ended."
         )
         self._end(desired, "superseded")
         return True
@@ -294,8 +302,8 @@ class DesiredState:
             raise desired.error
         if desired.has_ended or desired.state == "leaving":
             raise Rejected(
-                f"{desired.instance.id!r} of {desired.instance.service!r} has been deregistered: "
-                "register it again"
+                f"Instance {desired.instance.id!r} of {desired.instance.service!r} has been "
+                "deregistered. Register it again."
             )
 
     def _end(self, desired: DesiredInstance, state: RegistrationState) -> None:
@@ -305,7 +313,7 @@ class DesiredState:
 
 
 def error_of(refused: Refused) -> WaypostError:
-    """Make the error that a refusal stands for."""
+    """Convert a refused outcome to an exception."""
     return ERRORS_BY_CODE.get(refused.code, Rejected)(refused.message)
 
 

@@ -6,7 +6,7 @@ from typing import Final
 from waypost.errors import Rejected
 
 _SERVER_MODULES: Final = ("httptools", "starlette", "zstandard")
-"""The server cannot be imported without these. It falls back to asyncio without uvloop."""
+"""The modules that the server requires. uvloop is not listed because it is optional."""
 
 
 def server_problem() -> str:
@@ -14,7 +14,7 @@ def server_problem() -> str:
     if find_spec("fcntl") is None:
         return "The Waypost server does not run on Windows. Use Linux, WSL or a container."
     if not all(map(find_spec, _SERVER_MODULES)):
-        # Waypost is on no package index, where its bare name could match someone else's package.
+        # Waypost is not published on PyPI, so the bare name could install an unrelated package.
         return (
             "The server's dependencies are not installed. Run pip install './waypost[server]', "
             "where ./waypost is your clone of the repository."

@@ -1,18 +1,18 @@
-"""Which address to try next, and when.
+"""Chooses the next registry address to connect to, and the delay before the attempt.
 
-The first round tries every address without delay.  When it has failed, the client waits before each
-attempt, for longer each time (``backoff``).  It also waits longer for an answer with each round:
-nodes to which every client comes at once answer late, and a client that gives up and comes again
-only adds to the queue.  After a connection that lived the next attempt is made at once.  One that
-was lost as soon as it stood counts as a failure, or a registry that accepts and drops connections
-would be hammered.
+The first round tries every address without delay, and later attempts use exponential backoff. The
+connect timeout also grows with each round. Nodes respond slowly when all clients reconnect
+together, and a client that times out and retries only lengthens the queue.
 
-Clients start at a random address, so that they spread over all of them.  What a registry tells of
-its members is added to the addresses that were given, each at a random place: one address is enough
-to start from, and what was given is never forgotten.
+After a stable connection is lost, the next attempt is immediate. A connection that closes within
+``LIVED_MS`` counts as a failure, to avoid hammering a node that accepts and then drops connections.
 
-Invariant: ``_at`` is the index of the address that is next; ``_failures`` counts since the last
-connection that lived.  Knows no clock and no random module.
+Addresses are shuffled so that clients spread over all nodes. Members that the registry advertises
+are inserted at random positions, so one configured address is enough. Configured addresses are
+never removed.
+
+Invariants: ``_at`` is the index of the next address, and ``_failures`` counts the failures since
+the last stable connection. This module reads no clock and uses an injected random source.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,27 +24,29 @@ from waypost._client.backoff import Backoff
 from waypost._protocol.addresses import ADDRESSES_MAX, Address
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
+"""The reconnection backoff. The cap keeps recovery within seconds after a long outage."""
 LIVED_MS: Final = 1_000
-"""A connection that held for so long has lived."""
+"""How long a connection must last to count as stable, which excludes immediate disconnects."""
 PATIENCE_DOUBLINGS: Final = 3
+"""How often the connect timeout doubles. The limit keeps a dead node from stalling a round."""
 
 
 class Attempt(msgspec.Struct, frozen=True, gc=False):
-    """What to do next: wait, then connect there."""
+    """The address and timing of the next connection attempt."""
 
     address: Address
     wait_ms: int
     patience: int
-    """How many times as long as usual an answer is waited for."""
+    """The factor by which to multiply the connect timeout."""
 
 
 class Failover:
-    """The order of the addresses of one registry, as one client goes through them."""
+    """The order in which one client tries the addresses of a registry."""
 
     __slots__ = ("_at", "_backoff", "_failures", "_given", "_order", "_random", "_whys")
 
     def __init__(self, addresses: Sequence[Address], random: Callable[[], float]) -> None:
-        """``draw`` yields random numbers in [0, 1)."""
+        """Shuffle the addresses. ``random`` must return numbers in [0, 1)."""
         self._random = random
         self._given = frozenset(addresses)
         self._order = _shuffled(addresses, random)
@@ -60,21 +62,21 @@ class Failover:
 
     @property
     def has_tried_all(self) -> bool:
-        """Whether a whole round failed since a connection last lived."""
+        """Whether every address has failed since the last stable connection."""
         return self._failures >= len(self._order)
 
     @property
     def others(self) -> list[Address]:
-        """All addresses in the order in which they would be tried, the next one first."""
+        """All addresses in the order in which they will be tried."""
         return self._order[self._at :] + self._order[: self._at]
 
     def hurry(self, within_ms: int) -> None:
-        """Let no wait be longer than that: a lease would be over by then."""
+        """Cap the backoff at ``within_ms``, so that the client reconnects before its lease ends."""
         cap_ms = min(self._backoff.cap_ms, within_ms)
         self._backoff = msgspec.structs.replace(self._backoff, cap_ms=cap_ms)
 
     def learn(self, members: Sequence[Address]) -> list[Address]:
-        """Note who belongs to the registry now; returns those that are new."""
+        """Update the list of cluster members, and return the addresses that are new."""
         at = self._order[self._at]
         fresh = [member for member in dict.fromkeys(members) if member not in self._order]
         for address in fresh:
@@ -82,25 +84,25 @@ class Failover:
         retained = self._given | {at, *members}
         for address in [each for each in self._order if each not in retained]:
             if len(self._order) > ADDRESSES_MAX:
-                self._order.remove(address)  # a member once
+                self._order.remove(address)  # This is a former member.
         self._at = self._order.index(at)
         return fresh
 
     def next(self) -> Attempt:
-        """Say where to connect, and how long to wait before."""
+        """Return the next connection attempt."""
         count = len(self._order)
         wait_ms = self._backoff.wait_ms(self._failures - count + 1, self._random())
         patience = 1 << min(self._failures // count, PATIENCE_DOUBLINGS)
         return Attempt(self._order[self._at], wait_ms, patience)
 
     def failed(self, address: Address, why: str) -> None:
-        """Note that it could not be connected to."""
+        """Record a failed connection attempt."""
         self._failures += 1
         self._whys[address] = why
         self._leave(address)
 
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
-        """Note that a connection to it ended, after so long."""
+        """Record that a connection was lost after ``lived_ms`` milliseconds."""
         if lived_ms >= LIVED_MS:
             self._failures = 0
             self._whys.clear()
@@ -110,11 +112,11 @@ class Failover:
             self.failed(address, why)
 
     def moved(self, address: Address) -> None:
-        """Note that the client is connected to this one now, by choice."""
+        """Record that the client is now connected to this address."""
         self._at = self._order.index(address)
 
     def whys(self) -> str:
-        """Say why each address failed, for people."""
+        """Return a human-readable list of the addresses that failed, with their reasons."""
         return "; ".join(f"{address}: {why}" for address, why in self._whys.items())
 
     def _leave(self, address: Address) -> None:
@@ -123,7 +125,7 @@ class Failover:
 
 
 def _shuffled(addresses: Sequence[Address], random: Callable[[], float]) -> list[Address]:
-    """Fisher and Yates' shuffle."""
+    """Return the addresses in random order, using the Fisher-Yates shuffle."""
     order = list(addresses)
     for end in range(len(order) - 1, 0, -1):
         other = int(random() * (end + 1))

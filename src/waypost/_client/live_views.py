@@ -1,12 +1,12 @@
-"""Views of services that watches keep current, and those who follow them.
+"""Local views of services, which watches keep up to date.
 
-All followers of the same service share one watch at the registry.  A new connection continues where
-the old one stopped; without a connection, the view keeps what it knew.  Once every follower has
-applied a change, the client confirms it to the registry, at most once per turn of the event loop: a
-drain waits for that.
+All subscribers of a service share one watch on the registry. The watch resumes after a reconnect,
+and the view keeps its data while disconnected. After all subscribers have applied a change, the
+client confirms it to the registry, at most once per event loop iteration. A drain waits for these
+confirmations.
 
-A follower that reads slowly gets the latest state of what it missed, as the difference to what it
-has read, so that no backlog grows without bound.
+A subscriber that falls too far behind receives the difference to the latest state instead of every
+change, so its backlog stays bounded.
 """
 
 import asyncio
@@ -34,77 +34,88 @@ from waypost.model import AS_OF_KEY, Change, Record, Revision, ServiceName, Sour
 log = logging.getLogger("waypost.client")
 
 PENDING_MAX: Final = 4096
+"""The number of unread changes that a watch buffers. This bounds the memory of a slow reader."""
 REPORTED_CANDIDATES_MAX: Final = 30
+"""The number of candidates in a pick reported to the console, which keeps the frame small."""
 REWATCH_S: Final = 0.5
+"""The delay before retrying a watch that failed temporarily. An election fits within it."""
 REST: Final = 10
-REST_FROM_S: Final = 0.001
-"""A view that took longer to refresh rests for ``REST`` times what it took: one of ten thousand
-instances that change all the time takes a tenth of this process, and is a tenth of a second behind.
+"""The minimum time between refreshes of a slow view, as a multiple of the refresh duration.
+
+This limits a large, constantly changing view to a tenth of the process's time. A view of 10,000
+instances then lags by about 0.1 s.
 """
+REST_FROM_S: Final = 0.001
+"""The refresh duration above which ``REST`` applies. Faster refreshes are too cheap to throttle."""
 HOLD_S: Final = 5.0
-"""How long after the registry lost its data an instance may take to register again."""
+"""How long a view retains instances after the registry has lost its data.
+
+This exceeds the maximum reconnection backoff, so providers have time to register again.
+"""
 REFRESH_S: Final = 60.0
-"""How often the time on disk is renewed although nothing changes."""
+"""How often an unchanged view is rewritten to disk, so that its timestamp stays roughly current."""
 
 
 class LiveView:
-    """What is known of one service (with an empty name: of all), and its followers."""
+    """The view of one service and its subscribers. An empty service name means all services."""
 
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
         self.service = service
         self.view = View()
         self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
         self.refreshes: list[Callable[[], None]] = []
-        """Called after the view has changed: once per turn of the loop, or less often if slow."""
+        """Callbacks that run after the view changes, at most once per loop iteration."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
         self.is_choice_wanted = False
-        """Whether somebody at the console wants to know of the next pick."""
+        """Whether the console has requested an explanation of the next pick."""
         self.error: WaypostError | None = None
-        """Why the registry refuses this watch for good."""
+        """The error with which the registry permanently rejected the watch, if any."""
         self.watch_id = 0
-        """On the current connection; 0 while it is not being watched there."""
+        """The id of the watch on the current connection, or 0 if it is not active."""
         self._sampling_watch_id = 0
         self._views = views
         self._changed = asyncio.Event()
         self._due: asyncio.Handle | None = None
-        """Runs while the view has changed and ``refreshes`` have not been called."""
+        """The scheduled call of ``refreshes``, if the view has changed since they last ran."""
         self._rests_until = 0.0
         self._parts: list[Record] = []
-        """The records so far of a snapshot that comes in several frames."""
+        """The records received so far of a snapshot that spans several frames."""
         self._as_of_ms = 0
-        """Unix time at which the view was last known to be current, if it is not live."""
+        """The Unix time at which the view was last current. It is used while disconnected."""
         self._saved_at = 0.0
         self._hold: asyncio.TimerHandle | None = None
-        """Runs while the view keeps instances that the registry has forgotten."""
+        """The timer that removes instances retained after the registry lost its data."""
 
     @property
     def is_known(self) -> bool:
-        """Whether anything is known, be it that there is nothing."""
+        """Whether the view has been loaded, even if the service has no instances."""
         return self.view.source is not None
 
     @property
     def age_s(self) -> float:
-        """Seconds since it was last known to be current."""
+        """The time since the data was last known to be current, in seconds."""
         return max(0.0, time.time() - self.as_of_s)
 
     @property
     def as_of_s(self) -> float:
-        """Unix time at which all of it was current, including that of a site that is cut off."""
+        """The Unix time at which all records were current, including those from other sites."""
         records = list(self.view.records.values())
         marks = (record.instance.meta.get(AS_OF_KEY, "")[:16] for record in records)
         return min([self.current_at_ms(), *map(int, filter(str.isdecimal, marks))]) / 1000
 
     def current_at_ms(self) -> int:
-        """Unix time, in milliseconds, at which the view was last known to be current."""
+        """Return the Unix time at which the view was last current, in milliseconds."""
         last_contact_at_ms = self._views.last_contact_at_ms()
         if self.view.source == "follower" and last_contact_at_ms:
             return last_contact_at_ms
         return self._as_of_ms
 
     async def ready(self, timeout_s: float) -> None:
-        """Wait until anything is known, from the registry or, while it is away, from disk.
+        """Wait until the view is loaded from the registry or, failing that, from the cache.
 
-        Otherwise raises why nothing is.
+        Raises:
+            Unavailable: The registry is unreachable and nothing is cached.
+            WaypostError: The registry rejected the watch.
         """
         if self.is_known:
             return
@@ -118,8 +129,8 @@ class LiveView:
             self._recall()
             if not self.is_known:
                 raise Unavailable(
-                    f"{self.service or 'all services'}: the registry did not answer the watch "
-                    f"within {timeout_s:g} s"
+                    "The registry did not respond to the watch on "
+                    f"{self.service or 'all services'} within {timeout_s:g} s."
                 ) from None
 
     async def _wait_for_response(self) -> None:
@@ -134,17 +145,17 @@ class LiveView:
             await self._changed.wait()
 
     def _recall(self) -> None:
-        """Take what the cache has, because no registry answers."""
+        """Load the view from the cache, because the registry is unreachable."""
         recalled = self._views.cache.recall(self.service) if self.service else None
         if recalled is not None and not self.is_known:
             known, source = recalled
             self._as_of_ms = known.as_of_ms
             self._notify(self.view.load(known.cluster, known.records, source))
 
-    # The connection
+    # Connection events
 
     def begin(self) -> None:
-        """Watch over the present connection, if there is one and this has not begun."""
+        """Start the watch on the current connection, unless it is already active."""
         connection = self._views.connection
         if connection is None or self.watch_id or self.error is not None:
             return
@@ -159,7 +170,7 @@ class LiveView:
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:
-        """Process an event of the watch."""
+        """Process a watch event."""
         match kind:
             case wire.SNAPSHOT:
                 snapshot = wire.decode_snapshot(body)
@@ -188,7 +199,7 @@ class LiveView:
         self._notify(reported)
 
     def report_choice(self, choice: Choice) -> None:
-        """Answer the registry's question, if the connection that has asked is still there."""
+        """Send the explanation of a pick, if the watch that requested it is still active."""
         if self.watch_id == self._sampling_watch_id and self._views.connection is not None:
             some = sorted(choice.candidates, key=lambda each: not each.why)[
                 :REPORTED_CANDIDATES_MAX
@@ -203,7 +214,7 @@ class LiveView:
             weigh(weights)
 
     def lost(self) -> None:
-        """Keep what is known: the connection has ended."""
+        """Handle a lost connection. The view keeps its instances."""
         self.watch_id = 0
         self.view.lost()
         self._weigh({})
@@ -212,7 +223,7 @@ class LiveView:
             self._hold = None
 
     def note_time(self, last_contact_at_ms: int) -> None:
-        """Remember when a live view was last known to be current."""
+        """Record the time of the last contact with the registry, if the view is live."""
         if self.view.source == "follower" and last_contact_at_ms:
             self._as_of_ms = last_contact_at_ms
 
@@ -230,13 +241,13 @@ class LiveView:
         self._hold = None
         self._notify(self.view.lapse())
 
-    # The followers
+    # Subscribers
 
     def _notify(self, changes: list[Change]) -> None:
         if changes:
             self._saved_at = 0.0
         if self._due is None:
-            # Scheduled before any follower wakes, so that views are current when user code runs.
+            # Schedule this before waking any subscriber, so that user code sees current views.
             loop = asyncio.get_running_loop()
             if loop.time() < self._rests_until:
                 self._due = loop.call_at(self._rests_until, self._settle)
@@ -251,7 +262,7 @@ class LiveView:
         self._changed.clear()
 
     def settle(self, *, at_any_cost: bool = False) -> None:
-        """Refresh now rather than in a moment; a view that rests only ``at_any_cost``."""
+        """Run a scheduled refresh now. A throttled view refreshes only if ``at_any_cost`` is set."""
         if self._due is not None and (
             at_any_cost or asyncio.get_running_loop().time() >= self._rests_until
         ):
@@ -259,7 +270,7 @@ class LiveView:
             self._settle()
 
     def _settle(self) -> None:
-        """Let the followers apply the changes; then save and confirm them."""
+        """Refresh the subscribers, then cache the changes and confirm them to the registry."""
         self._due = None
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -292,19 +303,19 @@ class LiveView:
 
 
 class LiveViews:
-    """Everything that one client watches."""
+    """All live views of one client."""
 
     def __init__(self, channel: Channel, cache: ServiceCache) -> None:
         self.channel = channel
         self.cache = cache
         self.connection: Connection | None = None
         self.by_id: dict[int, LiveView] = {}
-        """By the ids of their watches on the connection."""
+        """The views by their watch id on the current connection."""
         self._by_service: dict[ServiceName, LiveView] = {}
         self._loop = asyncio.get_running_loop()
 
     def follow(self, service: ServiceName) -> LiveView:
-        """Return the view of a service; begin one if there is none."""
+        """Return the view of a service, and start watching the service if necessary."""
         live_view = self._by_service.get(service)
         if live_view is None:
             live_view = self._by_service[service] = LiveView(service, self)
@@ -312,17 +323,17 @@ class LiveViews:
         return live_view
 
     def find(self, service: ServiceName) -> LiveView | None:
-        """Return the view of a service, if there is one that knows anything."""
+        """Return the view of a service, or None if there is no loaded view."""
         live_view = self._by_service.get(service)
         return live_view if live_view is not None and live_view.is_known else None
 
     def forget(self, live_view: LiveView) -> None:
-        """Drop a view that has no followers any more."""
+        """Remove a view that has no subscribers left."""
         del self.by_id[live_view.watch_id]
         del self._by_service[live_view.service]
 
     def is_behind(self, service: ServiceName, revision: Revision) -> bool:
-        """Whether a live view of the service may not show that revision yet."""
+        """Return True if a live view that covers the service has not reached ``revision``."""
         return any(
             live_view is not None
             and live_view.view.source == "follower"
@@ -331,17 +342,17 @@ class LiveViews:
         )
 
     def last_contact_at_ms(self) -> int:
-        """Unix time, in milliseconds, at which the registry was last heard; 0 if not connected."""
-        connection = self.connection  # asked in other threads too
+        """Return the Unix time of the last received data in milliseconds, or 0 if disconnected."""
+        connection = self.connection  # Read it once, because other threads call this method.
         if connection is None:
             return 0
         ago_s = self._loop.time() - connection.last_contact_at
         return int((time.time() - ago_s) * 1000)
 
-    # The channel calls these
+    # ChannelListener callbacks
 
     def connected(self, connection: Connection) -> None:
-        """Continue every watch on this connection."""
+        """Resume all watches on a new connection."""
         self._note_time()
         if self.connection is not None:
             self.connection.on_event = _ignore
@@ -353,7 +364,7 @@ class LiveViews:
             live_view.begin()
 
     def disconnected(self) -> None:
-        """Keep what is known until the next connection."""
+        """Mark all views as disconnected. They keep their instances."""
         self._note_time()
         self.connection = None
         self.by_id.clear()
@@ -361,7 +372,7 @@ class LiveViews:
             live_view.lost()
 
     def close(self) -> None:
-        """End every watch, also for those who wait for a change."""
+        """Close all watches, and wake any readers that are waiting for a change."""
         for live_view in list(self._by_service.values()):
             live_view.settle(at_any_cost=True)
         self.disconnected()
@@ -377,16 +388,20 @@ class LiveViews:
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
         live_view = self.by_id.get(watch_id)
-        if live_view is not None and self.connection is not None:  # else it ended meanwhile
+        if live_view is not None and self.connection is not None:  # Ignore watches that have ended.
             live_view.take(self.connection.welcome.cluster, kind, body)
 
 
 class Watch:
-    """Every change of a service (or of all): first what is there, as ``up``, then what happens.
+    """An asynchronous iterator over the changes to one service or to all services.
 
-    Each change comes once and in order, whatever happens to the connection meanwhile; one that
-    happened while this client could not hear of it comes afterwards, with ``at_ms`` of 0 if it went
-    and nobody can tell when.  Iterate over it from one task; it ends when it is closed.
+    Create it with ``Registry.watch``. It yields an "up" ``Change`` for each existing instance, and
+    then every later change once and in order, even across reconnects. A reader that falls far
+    behind receives only the net changes. If the time of a missed removal is unknown, its ``at_ms``
+    is 0.
+
+    Iterate from one task only. Iteration ends when the watch is closed, and can raise the same
+    errors as ``ready``.
     """
 
     def __init__(self, queue: "ChangeQueue") -> None:
@@ -404,7 +419,15 @@ class Watch:
             raise StopAsyncIteration from None
 
     async def take(self) -> list[Change]:
-        """Wait for a change and return all that can be had; an empty list is the end."""
+        """Wait for at least one change, and return all changes that are available.
+
+        Returns:
+            The changes in order, or an empty list if the watch is closed.
+
+        Raises:
+            Denied: The token may not watch this service.
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
         if not self._queue.taken:
             await self._queue.fill()
         return [self._queue.taken.popleft() for _ in range(len(self._queue.taken))]
@@ -413,23 +436,28 @@ class Watch:
         """Wait until the current instances are known, even if there are none.
 
         Raises:
+            Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
         await self._queue.ready()
 
     @property
     def revision(self) -> Revision:
-        """The revision up to which everything has been taken in."""
+        """The latest registry revision that the watch has received."""
         return self._queue.live_view.view.revision
 
     @property
     def source(self) -> Source | None:
-        """Where it comes from now: ``follower`` if live, else ``cache`` or ``disk``."""
+        """The origin of the data, or None before the first data arrives.
+
+        This is "follower" while the watch is connected, and "cache" or "disk" while the registry is
+        unreachable.
+        """
         return self._queue.live_view.view.source
 
     @property
     def age(self) -> float:
-        """Seconds since it was last known to be current."""
+        """The time since the data was last known to be current, in seconds."""
         return self._queue.live_view.age_s
 
     def close(self) -> None:
@@ -447,27 +475,28 @@ class ChangeQueue:
     """Buffers the changes of a ``LiveView`` for one ``Watch`` or ``BlockingWatch``."""
 
     def __init__(self, live_view: LiveView, client_loop: ClientLoop, timeout_s: float) -> None:
-        """Must be made on ``client_loop``."""
+        """Subscribe to a view. This must be called on ``client_loop``."""
         self._client_loop = client_loop
         self.taken: deque[Change] = deque()
-        """What ``fill`` took, for whoever iterates.  Only they take from it, in any one thread, and
-        what they were cancelled too soon to take is still there."""
+        """The changes that ``fill`` has handed over to the reader.
+
+        Only the reader pops from this queue. If the reader is canceled, unread changes stay here.
+        """
         self.live_view = live_view
         self._timeout_s = timeout_s
         self._known: dict[Key, Record] = {}
-        """As of the last change that was taken."""
+        """The records as of the last change that was handed over to the reader."""
         self._pending: deque[Change] = deque()
         self._is_behind = False
-        """There was too much to keep: what is to come is the diff between what is known and the
-        view, at the time when it is asked for."""
+        """Whether the buffer overflowed, so the next read must diff ``_known`` against the view."""
         self.is_closed = False
-        """There will be no more; set where it lives."""
+        """Whether the watch is closed. Only the client loop sets this flag."""
         self._changed = asyncio.Event()
         live_view.watches.add(self)
         self.notify(diff({}, live_view.view.records, live_view.view.revision))
 
     async def fill(self) -> None:
-        """Wait for a change, and take all that can be had; nothing at all is the end."""
+        """Wait for changes and move them to ``taken``, which stays empty if the watch is closed."""
         try:
             await self._fill()
         except Unavailable:
@@ -481,15 +510,15 @@ class ChangeQueue:
 
     @on_client_loop
     async def ready(self) -> None:
-        """Wait until it is known what is there, be it nothing; raises ``Unavailable``."""
+        """Wait until the view is loaded, and move the pending changes to ``taken``."""
         await self.live_view.ready(self._timeout_s)
         self._take_in()
 
     def close(self) -> None:
-        """End it; ending it twice does nothing."""
+        """Unsubscribe and discard unread changes. Closing twice has no effect."""
         self.taken.clear()
         if not self.is_closed:
-            with suppress(Unavailable):  # the client was closed, and this with it
+            with suppress(Unavailable):  # Closing the client also closed this queue.
                 self._client_loop.call(self._close)
 
     def _close(self) -> None:
@@ -499,7 +528,7 @@ class ChangeQueue:
         self._changed.set()
 
     def notify(self, changes: list[Change]) -> None:
-        """Take what changed, for whoever iterates."""
+        """Buffer changes for the reader, and wake it."""
         if not self._is_behind:
             if len(self._pending) + len(changes) > PENDING_MAX:
                 self._pending.clear()
@@ -523,7 +552,7 @@ class ChangeQueue:
                 await self._changed.wait()
 
     def _take_in(self) -> None:
-        self.live_view.settle()  # who hears of a change finds it in the views
+        self.live_view.settle()  # Views must reflect a change before the reader receives it.
         self.taken.extend([self._pop() for _ in range(len(self._pending))])
 
     def _pop(self) -> Change:
@@ -537,4 +566,4 @@ class ChangeQueue:
 
 
 def _ignore(kind: int, frame_id: int, body: bytes) -> None:
-    """Take an event of a connection that another one has replaced."""
+    """Discard an event from a connection that has been replaced."""

@@ -1,9 +1,8 @@
-"""Watches whether the program's event loop turns, from the thread that its client runs on.
+"""Detects from the client thread when the application's event loop is blocked.
 
-The client keeps the program's instances registered, so it has to notice when the program cannot
-serve them: an event loop that stands still serves nobody.  One that is busy for a moment does no
-harm.  Only time in which this thread ran is counted, so a process that was stopped as a whole is
-not blamed.
+The client thread keeps instances registered even if the application can no longer serve requests,
+so it must report a blocked loop. Short stalls are tolerated. The watchdog counts its own ticks
+instead of elapsed time, so suspending the whole process does not trigger it.
 """
 
 import asyncio
@@ -12,12 +11,16 @@ from contextlib import suppress
 from typing import Final
 
 PING_INTERVAL_S: Final = 1.0
+"""How often the watchdog checks the loop. One callback per second has negligible cost."""
 MISSED_PINGS_MAX: Final = 60
-"""A loop that let more questions than that go unanswered stands still."""
+"""The number of ticks without a response after which the loop counts as blocked.
+
+A minute is long enough that a merely busy loop stays healthy.
+"""
 
 
 class LoopWatchdog:
-    """Asks a loop to answer, over and over, and tells when it does not, and when it does again."""
+    """Pings an event loop periodically, and reports when it blocks and when it recovers."""
 
     def __init__(
         self,
@@ -27,7 +30,11 @@ class LoopWatchdog:
         on_closed: Callable[[], None],
         ping_interval_s: float = PING_INTERVAL_S,
     ) -> None:
-        """``on_change`` is told whether it stands still; both are called on the loop of here."""
+        """Start the watchdog on the running loop, which also runs both callbacks.
+
+        ``on_change`` receives True when ``watched`` blocks, and False when it recovers.
+        ``on_closed`` is called when ``watched`` has been closed.
+        """
         self._watched = watched
         self._on_change = on_change
         self._on_closed = on_closed
@@ -47,14 +54,14 @@ class LoopWatchdog:
             return
         self._missed_pings += 1
         if self._missed_pings == 1:
-            with suppress(RuntimeError):  # closed just now
+            with suppress(RuntimeError):  # The loop may have just been closed.
                 self._watched.call_soon_threadsafe(self._respond)
         elif self._missed_pings == MISSED_PINGS_MAX + 1:
             self._on_change(True)
 
     def _respond(self) -> None:
-        """Run by the watched loop, once it turns."""
-        with suppress(RuntimeError):  # the client is closed, and its thread gone
+        """Acknowledge a ping. This runs on the watched loop."""
+        with suppress(RuntimeError):  # The client thread may have exited.
             self._loop.call_soon_threadsafe(self._on_pong)
 
     def _on_pong(self) -> None:

@@ -1,7 +1,7 @@
-"""Connects a client to a node, by TLS 1.3 if the node has to prove that it is the right one.
+"""Opens the transport to a node, using TLS 1.3 if the connection string has a fingerprint.
 
-A client that knows a registry's fingerprint speaks to nobody else, and never in clear: nothing that
-anybody answers makes it do so.
+A client with a fingerprint only communicates with nodes of that registry. It never falls back to
+plaintext, regardless of the server's response.
 """
 
 import asyncio
@@ -13,21 +13,24 @@ from waypost._protocol.addresses import Address
 from waypost.errors import Unavailable
 
 _GOODBYE_S: Final = 1.0
+"""The timeout for the TLS shutdown. asyncio's default of 30 s would delay closing the client."""
 
 
 async def connect_to_node(
     protocol: asyncio.Protocol, address: Address, fingerprint: str = ""
 ) -> None:
-    """Connect; with a fingerprint, only to a node that has proved to be of that registry.
+    """Connect to a node, and verify its certificate if a fingerprint is given.
 
-    Raises ``OSError``, or ``Unavailable`` if the node has not proved it.  Then the connection is
-    still open, and the caller ends it.
+    Raises:
+        OSError: The connection failed.
+        Unavailable: TLS or the verification failed. The connection may still be open, and the
+            caller must close it.
     """
     loop = asyncio.get_running_loop()
     if not fingerprint:
         await loop.create_connection(lambda: protocol, address.host, address.port)
         return
-    # Only here: it takes longer to import than all the rest of a client.
+    # Import this lazily, because it takes longer to load than the rest of the client.
     from waypost._protocol.verify_node import check_node
 
     try:
@@ -36,14 +39,15 @@ async def connect_to_node(
             address.host,
             address.port,
             ssl=_context(),
-            server_hostname=fingerprint,  # says which registry is looked for
+            server_hostname=fingerprint,  # SNI identifies the expected registry.
             ssl_shutdown_timeout=_GOODBYE_S,
         )
     except (ssl.SSLError, ConnectionResetError) as error:
-        why = getattr(error, "reason", "") or str(error) or "it hung up"
+        why = getattr(error, "reason", "") or str(error) or "connection closed"
         raise Unavailable(
-            f"no TLS began ({why}), and the fingerprint after '#' asks for it: this is no node of "
-            "that registry, or it has no secret"
+            f"The connection string has a fingerprint, but the TLS handshake failed ({why}). "
+            "Check that the address belongs to this registry and that the node has a cluster "
+            "secret."
         ) from error
     shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
     check_node(shown, fingerprint)
@@ -54,7 +58,7 @@ def _context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = (
         ssl.TLSVersion.TLSv1_3
-    )  # where the other side proves that it has its key
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # ``check_node`` does it
-    context.set_ecdh_curve("prime256v1")  # OpenSSL 3.0 may take five times as long with X25519
+    )  # In TLS 1.3, the server always proves that it holds its key.
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # See check_node.
+    context.set_ecdh_curve("prime256v1")  # X25519 can be five times slower in OpenSSL 3.0.
     return context

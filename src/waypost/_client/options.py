@@ -1,4 +1,4 @@
-"""What a client is told when it is made, from ``waypost.connect`` down to its connection."""
+"""The settings that ``waypost.connect`` passes to the components of a client."""
 
 from pathlib import Path
 from typing import Final
@@ -10,20 +10,22 @@ from waypost._protocol.connection_string import ConnectionString
 from waypost.model import Instance
 
 TIMEOUT_S: Final = 5.0
+"""The default request timeout, which leaves time for a failover or a leader election."""
 CONNECT_TIMEOUT_S: Final = 1.0
+"""The default timeout per address. It is short so that one request can try several nodes."""
 
 
 class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Where the registry is, and how long it may take."""
+    """The addresses, timeouts and cache settings of a client."""
 
     addresses: tuple[Address, ...]
     registry: ConnectionString | None = None
-    """Where they are from, with the token if there is one."""
+    """The parsed connection string, including the token if there is one."""
     timeout_s: float = TIMEOUT_S
-    """For how long a request may go on, retries included."""
+    """The time limit for a request, including retries."""
     connect_timeout_s: float = CONNECT_TIMEOUT_S
-    """For how long one address may take to answer."""
+    """The time limit for connecting to one address."""
     cache_dir: Path | None = None
-    """Where the last known instances of each service are kept; None keeps them in memory only."""
+    """The directory for cached instances, or None to cache them in memory only."""
     static: tuple[Instance, ...] | None = None
-    """All instances that there are, for a client without a registry."""
+    """A fixed list of instances, for a client that runs without a registry."""

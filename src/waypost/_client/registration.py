@@ -1,6 +1,7 @@
-"""One registered instance, from the asking for it to its end: what a provider holds.
+"""The provider's handle to a registered instance.
 
-``Registry.register`` returns a ``PendingRegistration``; awaited, it becomes a ``Registration``.
+``Registry.register`` returns a ``PendingRegistration``, and awaiting that yields a
+``Registration``.
 """
 
 import asyncio
@@ -38,11 +39,13 @@ _NOT_OF_AN_ID = re.compile(r"[^A-Za-z0-9._:@-]+")
 
 
 class Registration:
-    """One registered instance, which is kept registered whatever happens to the registry.
+    """A handle to a registered instance.
 
-    If another process registers the same id, this registration gives way as soon as it hears of
-    that: ``state`` becomes ``superseded``, ``ended`` returns, and every method that would change
-    the instance raises ``Superseded``.
+    Create it with ``Registry.register``. The instance is registered again automatically after a
+    reconnect or a registry restart.
+
+    If another process registers the same id, ``state`` becomes "superseded", ``ended`` returns, and
+    methods that change the instance raise ``Superseded``.
     """
 
     def __init__(self, session: ClientSession, desired: DesiredInstance) -> None:
@@ -52,29 +55,45 @@ class Registration:
 
     @property
     def instance(self) -> Instance:
-        """What is registered, with the incarnation that the registry gave it."""
+        """The registered instance, including the incarnation that the registry assigned."""
         return self._desired.instance
 
     @property
     def health(self) -> Health:
-        """The health that this process last declared."""
+        """The health state that this process last set. Health checks do not affect this value."""
         return self._desired.health
 
     @property
     def state(self) -> RegistrationState:
-        """``pending``, ``registered``, ``leaving``, ``left``, ``superseded`` or ``refused``."""
+        """The current state of the registration.
+
+        The state is "pending" until the registry acknowledges the instance, then "registered", and
+        "leaving" during deregistration. The final states are "left", "superseded" (another process
+        registered the same id) and "refused" (the registry rejected the instance).
+        """
         return self._desired.state
 
     @property
     def error(self) -> WaypostError | None:
-        """Why it is not registered any more, if that was not asked for here."""
+        """The error that ended the registration, or None if it is active or ended normally."""
         return self._desired.error
 
     @on_client_loop
     async def set_health(self, health: Health, why: str = "") -> None:
-        """Declare how the instance is, and why, in at most 512 characters.
+        """Set the health state of the instance.
 
-        If the registry cannot be told within the client's timeout, it will be as soon as it can.
+        If the registry does not respond within the client's timeout, this logs a warning and
+        returns. The change is then sent as soon as possible.
+
+        Args:
+            health: The new state: "starting", "passing", "warning", "critical" or "draining". Only
+                "passing" and "warning" instances receive calls.
+            why: A human-readable reason of at most 512 characters.
+
+        Raises:
+            Invalid: An argument is invalid.
+            Superseded: Another process has registered the same id.
+            Rejected: The instance has been deregistered, or the registry rejected the change.
         """
         validate_why(why)
         self._session.desired_state.alter(self._desired, health=health, why=why)
@@ -91,9 +110,24 @@ class Registration:
         meta: Mapping[str, str] | None = None,
         checks: Sequence[Check] | None = None,
     ) -> None:
-        """Change what is registered; what is left out stays as it is.
+        """Update the instance. Arguments that are None leave their field unchanged.
 
-        If the registry cannot be told within the client's timeout, it will be as soon as it can.
+        If the registry does not respond within the client's timeout, this logs a warning and
+        returns. The change is then sent as soon as possible.
+
+        Args:
+            weight: The new weight, from 0 to 65535. A weight of 0 drains the instance.
+            zone: The new availability zone.
+            version: The new version.
+            tags: The tags that replace the current tags.
+            meta: The pairs that replace the current metadata. MCP and A2A descriptions are
+                preserved.
+            checks: The health checks that replace the current checks.
+
+        Raises:
+            Invalid: An argument is invalid.
+            Superseded: Another process has registered the same id.
+            Rejected: The instance has been deregistered, or the registry rejected the change.
         """
         given = {
             "weight": weight,
@@ -106,17 +140,30 @@ class Registration:
         instance = msgspec.structs.replace(self.instance, **changes)
         instance = validate_instance(instance)
         all_checks = None if checks is None else tuple(checks)
-        # For what it raises: a wrong check is refused at once.
+        # Validate the checks now, so that the caller gets the error.
         checks_for(instance, self._desired.checks if checks is None else checks)
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._until_acknowledged()
 
     @on_client_loop
     async def drain(self, deadline: float = 10.0) -> wire.Drained:
-        """Take the instance out of new picks, and wait until every watching consumer has noticed.
+        """Stop new calls to the instance, and wait until all watching consumers have confirmed.
 
-        Returns when none of them picks it any more (``unseen`` is 0), or after ``deadline`` s,
-        with the number of those that had not confirmed by then.
+        The instance stays registered. Call ``set_health("passing")`` to undo the drain.
+
+        Args:
+            deadline: The maximum time to wait for confirmations, in seconds.
+
+        Returns:
+            The result, whose ``unseen`` field counts the consumers that had not confirmed by the
+            deadline.
+
+        Raises:
+            Invalid: The deadline is out of range.
+            Superseded: Another process has registered the same id.
+            Rejected: The instance has been deregistered.
+            Denied: The token may not drain this instance.
+            Unavailable: The registry did not respond in time.
         """
         await self._session.settle(self._desired)
         self._session.desired_state.assume(self._desired, "draining", WHY_DRAINING)
@@ -127,19 +174,35 @@ class Registration:
 
     @on_client_loop
     async def deregister(self) -> None:
-        """Remove the instance; one that has ended already is left as it is."""
+        """Remove the instance, and wait until the registry has acknowledged the removal.
+
+        This has no effect if the registration has already ended.
+
+        Raises:
+            Unavailable: The registry did not respond in time. The client keeps retrying in the
+                background.
+        """
         self._session.leave(self._desired)
         if not self._desired.has_ended:
             await self._session.settle(self._desired)
 
     @on_client_loop
     async def ended(self) -> WaypostError | None:
-        """Wait until it is registered no more; returns why, or None if that was asked for here."""
+        """Wait until the registration ends.
+
+        Returns:
+            The error that ended the registration, such as ``Superseded``, or None if this client
+            deregistered the instance.
+        """
         return await self._session.ended(self._desired)
 
     @on_client_loop
     async def leave(self) -> None:
-        """Deregister, or if no registry can be told now, leave that to the lease."""
+        """Deregister the instance on a best-effort basis.
+
+        If the registry does not respond within a second, this logs a warning instead of raising,
+        and the instance is removed when its lease expires.
+        """
         self._session.leave(self._desired)
         if self._desired.has_ended:
             return
@@ -147,7 +210,7 @@ class Registration:
             await self._session.settle(self._desired, GOODBYE_S)
         except Unavailable as error:
             log.warning(
-                "%s could not be deregistered, and goes when its lease ends: %s",
+                "Could not deregister %s, so it will be removed when its lease expires. %s",
                 self._desired.instance.id,
                 error,
             )
@@ -156,11 +219,15 @@ class Registration:
         try:
             await self._session.settle(self._desired)
         except Unavailable as error:
-            log.warning("%s: the registry will be told later: %s", self._desired.instance.id, error)
+            log.warning("The update of %s will be sent later. %s", self._desired.instance.id, error)
 
 
 class PendingRegistration:
-    """The result of ``Registry.register``. Await it, or use it in ``async with``."""
+    """The result of ``Registry.register``. Await it, or use it in ``async with``.
+
+    Both forms register the instance and yield a ``Registration``. ``async with`` also deregisters
+    the instance at the end of the block.
+    """
 
     def __init__(self, request: "RegistrationRequest") -> None:
         self._request = request
@@ -199,48 +266,54 @@ class RegistrationRequest:
         checks: Sequence[Check] | None,
         wait: float | None,
     ) -> None:
-        """Without ``host`` and ``id``, those of ``instance`` are placeholders.
+        """Validate the arguments, and raise ``Invalid`` if any is out of range.
 
-        Raises ``Invalid`` for what is out of bounds.
+        If ``host`` or ``id`` is None, the corresponding field of ``instance`` is a placeholder.
         """
         self._ttl_ms, self._grace_ms = round(ttl * 1000), round(grace * 1000)
         validate_ttl(self._ttl_ms)
         if wait is not None and wait < 0:
-            raise Invalid(f"wait: {wait:g} s is negative: 0 is not at all", field="wait")
+            raise Invalid(
+                f"The wait must not be negative, but is {wait:g} s. Use 0 to fail without waiting.",
+                field="wait",
+            )
         if self._grace_ms < 0:
-            raise Invalid(f"grace: {grace:g} s is negative: 0 is none at all", field="grace")
+            raise Invalid(
+                f"The grace period must not be negative, but is {grace:g} s. Use 0 to disable it.",
+                field="grace",
+            )
         if host in EVERYWHERE:
             raise Invalid(
-                f"host: {host} is where a server listens, not where it is reached: give an address "
-                "that consumers can connect to, or leave it out",
+                f"The host {host} is a wildcard address that consumers cannot connect to. Pass a "
+                "reachable address, or omit the host.",
                 field="host",
             )
         instance = validate_instance(instance)
         self._client_loop = session.client_loop
         self._checks = None if checks is None else tuple(checks)
-        """None if the caller did not mention any."""
-        # For what it raises: a wrong check is refused at once.
+        """The health checks, or None if the caller did not specify any."""
+        # Validate the checks now, so that the caller gets the error.
         checks_for(instance, self._checks)
         self._health: Health = health
-        # A program that registers a permanent instance often ends at once: it has no "later".
+        # Don't defer a permanent registration, because such programs often exit right away.
         self._wait_s = 0.0 if wait is None and not self._ttl_ms else wait
-        """How long to wait for a registry that is away; None to continue without it."""
+        """How long to wait for an unreachable registry, or None to register in the background."""
         self._session = session
         self._instance = instance
         self._host = host
         self._id = id
         self._desired: DesiredInstance | None = None
-        """Set once the session knows of it."""
+        """The desired state of the instance, once it has been added to the session."""
 
     def go_on_from(self, instance_id: str, incarnation: int) -> None:
-        """Keep the instance of another worker of this server, so that consumers see no change."""
+        """Take over another worker's id and incarnation, so that consumers see no change."""
         self._id = instance_id
         self._instance = msgspec.structs.replace(
             self._instance, id=instance_id, incarnation=incarnation
         )
 
     async def start(self) -> Registration:
-        """Register, and return once it is done, or left for later."""
+        """Register the instance, and return once it is acknowledged or left pending."""
         try:
             return await self._start()
         except BaseException:
@@ -248,13 +321,13 @@ class RegistrationRequest:
             raise
 
     def give_up(self) -> None:
-        """Leave nothing registered: the caller was interrupted before it got a registration."""
+        """Undo the registration, because the caller was interrupted before it received a handle."""
 
         def leave() -> None:
             if self._desired is not None:
                 self._session.leave(self._desired)
 
-        with suppress(Unavailable):  # it is closed, and the registration with it
+        with suppress(Unavailable):  # Closing the client already ended the registration.
             self._client_loop.soon(leave)
 
     @on_client_loop
@@ -274,12 +347,19 @@ class RegistrationRequest:
         except Unavailable as error:
             if self._wait_s is not None:
                 raise
-            log.warning("%s is not registered yet, and will be: %s", desired.instance.id, error)
+            log.warning(
+                "%s is not registered yet, and the client will keep retrying. %s",
+                desired.instance.id,
+                error,
+            )
         session.verify(desired)
         return Registration(session, desired)
 
     async def _is_reached(self) -> bool:
-        """Wait for a registry; without one, return False, or raise if the caller wants to know."""
+        """Wait for a connection and return True. On failure, raise if ``wait`` applies.
+
+        Otherwise, log a warning and return False.
+        """
         channel, wait_s = self._session.channel, self._wait_s
         try:
             async with asyncio.timeout(wait_s or self._session.timeout_s):
@@ -288,12 +368,12 @@ class RegistrationRequest:
             error = channel.unavailable()
             if wait_s is not None:
                 raise error from None
-            log.warning("going on without the registry, to register when it answers: %s", error)
+            log.warning("The instance will be registered once the registry is reachable. %s", error)
             return False
         return True
 
     def _completed(self) -> Instance:
-        """Fill in what was left out; a host that is not known yet is found with the connection."""
+        """Return the instance with its default id and, if connected, its default host."""
         instance = self._instance
         connection = self._session.channel.connection
         if self._host is None and connection is not None:
@@ -304,7 +384,7 @@ class RegistrationRequest:
 
 
 def made_up_id(instance: Instance) -> str:
-    """Make an id that is readable and unique."""
+    """Generate a unique, readable id from the service, host and port."""
     host = socket.gethostname() if instance.host == HOST_TO_FIND else instance.host
     name = f"{instance.service}-{host}-{instance.port}"
     return f"{_NOT_OF_AN_ID.sub('-', name)[: ID_CHARS_MAX - 9]}-{secrets.token_hex(4)}"

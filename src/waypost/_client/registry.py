@@ -1,11 +1,7 @@
-"""The verbs of the client: register, resolve, watch, pick and the rest, for asyncio.
+"""Asyncio client for registering, resolving and watching services.
 
-One ``Registry`` is one session and one connection, whatever it is used for.  It connects in the
-background and reconnects by itself; then it registers again what it had registered, and continues
-its watches.
-
-Its verbs run on one event loop, from whichever loop they are awaited.  After ``connect`` that is
-the loop of the thread for clients (``client_thread``).
+A ``Registry`` uses one session and one connection for all operations. Its methods can be awaited
+from any event loop, but always run on the client's own loop (see ``thread``).
 """
 
 import asyncio
@@ -53,27 +49,42 @@ from waypost.model import (
 log = logging.getLogger("waypost.client")
 
 TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
+"""The default lease, in seconds. See ``TTL_MS_DEFAULT``."""
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
+"""The default grace period, in seconds. See ``GRACE_MS_DEFAULT``."""
 
 
 class ResolveResult(msgspec.Struct, frozen=True, gc=False):
-    """The instances of a service, and how fresh that is."""
+    """The result of ``Registry.resolve``.
+
+    Attributes:
+        records: The matching instances, with their health.
+        revision: The registry revision that the data reflects, or 0 if it is unknown.
+        age: The maximum staleness of the data, in seconds.
+        source: "leader" or "follower" if a node responded, and "cache" or "disk" if the registry
+            was unreachable.
+    """
 
     records: tuple[Record, ...]
     revision: Revision
     age: float
-    """Seconds that it may be behind."""
     source: Source
-    """``leader`` or ``follower``; ``cache`` or ``disk`` if no registry could be reached."""
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The instances, without what the registry knows about them."""
+        """The matching instances, without their health."""
         return tuple(record.instance for record in self.records)
 
 
 class ServiceList(msgspec.Struct, frozen=True, gc=False):
-    """Every service, in numbers, and how fresh that is."""
+    """The result of ``Registry.services``.
+
+    Attributes:
+        services: A summary of each service, with its instance counts.
+        revision: The registry revision that the data reflects.
+        age: The maximum staleness of the data, in seconds.
+        source: The role of the node that responded, "leader" or "follower".
+    """
 
     services: tuple[ServiceSummary, ...]
     revision: Revision
@@ -82,7 +93,11 @@ class ServiceList(msgspec.Struct, frozen=True, gc=False):
 
 
 class Registry:
-    """A registry, as this process sees it.  Made by ``waypost.connect``."""
+    """An asyncio client for registering, resolving and watching services.
+
+    Create it with ``async with waypost.connect() as registry``. The client connects in the
+    background. After a reconnect, it restores its registrations and watches automatically.
+    """
 
     def __init__(self, core: ClientCore) -> None:
         self._core = core
@@ -121,27 +136,51 @@ class Registry:
     ) -> PendingRegistration:
         """Register an instance of a service, and keep it registered.
 
-        ``async with registry.register("orders", port=8080):`` deregisters at the end of the block;
-        ``registration = await registry.register(...)`` leaves that to you.
+        Use ``async with registry.register(...)`` to deregister at the end of the block. With
+        ``await registry.register(...)``, the instance stays registered until it is deregistered or
+        the client is closed.
 
-        ``host`` is by default the address from which this process reaches the registry; ``id`` is
-        made up.  ``ttl`` is the lease: for how many seconds silence is tolerated, 0 for a permanent
-        instance that only a deregistration removes.  ``grace`` is how many seconds a broken
-        connection may take to come back.  All that one client registers shares the shortest of its
-        leases and graces.
+        Args:
+            service: The service name, such as "orders" or "team-a/orders".
+            port: The port that consumers connect to.
+            host: The host name or IP address that consumers connect to. Defaults to the local
+                address of the connection to the registry.
+            id: The instance id. Defaults to a generated, unique id. Registering an existing id
+                supersedes the previous registration.
+            weight: The share of traffic relative to other instances, from 0 to 65535, for the
+                "weighted" policy. A weight of 0 drains the instance under every policy. None counts
+                as the average weight.
+            zone: The availability zone of the instance.
+            version: The version of the software that the instance runs.
+            tags: Labels that consumers can filter by.
+            meta: Up to 64 key-value pairs that consumers can read and filter by.
+            ports: Additional ports by name, such as ``{"metrics": 9100}``.
+            ttl: How long the instance stays registered without contact from this client, in seconds
+                (0.5 s to 24 h). Pass 0 for a permanent instance, which stays until it is
+                deregistered.
+            grace: How long the instance stays registered after the connection breaks, in seconds.
+                All instances of a client share the shortest ``ttl`` and ``grace``.
+            health: The initial health state.
+            checks: Health checks for the registry to run. The instance is critical until all of
+                them pass. They replace any existing checks of the instance, and None leaves those
+                checks unchanged.
+            wait: How long to wait for an unreachable registry before raising, in seconds. If None,
+                a warning is logged instead, and the registration stays "pending" until the registry
+                is back. Permanent instances are never left pending.
+            mcp: The fields of an MCP server's ``server.json``. Unless ``checks`` is empty, this
+                also adds an MCP health check.
+            a2a: The fields of an A2A agent card. Unless ``checks`` is empty, this also adds an A2A
+                health check.
 
-        ``checks`` are the health checks that the registry makes; the instance is critical until all
-        of them pass.  They replace those that the instance has; without ``checks``, those stay.
+        Returns:
+            An awaitable and asynchronous context manager that yields the ``Registration``.
+            Arguments are validated immediately, and other errors are raised when it is awaited.
 
-        ``mcp`` has the fields of an MCP server's ``server.json``, and ``a2a`` those of an agent
-        card.  Unless ``checks`` is empty, the registry then checks it by a call of that protocol.
-
-        If the registry is away, a warning is logged, the registration is ``pending``, and the
-        instance is registered as soon as the registry returns.  With ``wait``, that raises
-        ``Unavailable`` after so many seconds instead, and nothing is registered later.  A
-        permanent instance is never left for later either.
-
-        Raises ``Invalid`` at once for what is out of bounds; ``Rejected`` if the registry refuses.
+        Raises:
+            Invalid: An argument is invalid, or this client has already registered the id.
+            Rejected: The registry rejected the instance.
+            Unavailable: The client is closed, or the registration was not acknowledged in time and
+                ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
         meta = dict(meta or {}) | as_meta(mcp, a2a)
         instance = Instance(
@@ -171,7 +210,20 @@ class Registry:
 
     @on_client_loop
     async def deregister(self, service: ServiceName, id: str) -> None:
-        """Remove an instance, whoever registered it; ``UnknownInstance`` if there is none."""
+        """Remove an instance, even if another client registered it.
+
+        Args:
+            service: The service name.
+            id: The instance id.
+
+        Raises:
+            Invalid: The service name or the id is malformed.
+            UnknownService: The service has no instances.
+            UnknownInstance: The service has no instance with this id.
+            Denied: The token may not deregister this instance.
+            Unavailable: The registry did not respond in time. After ``TimedOut``, the instance may
+                still be removed.
+        """
         service = validate_service(service)
         validate_instance_id(id)
         desired = self._session.desired_state.find(service, id)
@@ -182,7 +234,7 @@ class Registry:
             await self._write(Deregister(service, id))
 
     async def _write(self, command: Deregister | SetHealth) -> None:
-        """Change an instance that another client registered."""
+        """Apply a command to an instance that another client registered."""
         self._requests.check_open()
         written = await self._writes.write(command, self._timeout_s)
         if isinstance(written.outcome, Refused):
@@ -191,11 +243,26 @@ class Registry:
 
     @on_client_loop
     async def drain(self, service: ServiceName, id: str, deadline: float = 10.0) -> wire.Drained:
-        """Take an instance out of new picks; returns once every watching consumer has noticed.
+        """Stop new calls to an instance, and wait until all watching consumers have confirmed.
 
-        ``deadline`` is in seconds; ``unseen`` counts the consumers that had not confirmed by then.
-        Only consumers that watch are counted, not those that poll or cache (DNS, Spring).
-        ``undrain`` reverses it.
+        Consumers that poll or cache, such as DNS and Spring clients, are not counted. The instance
+        stays registered, and ``undrain`` reverses the drain.
+
+        Args:
+            service: The service name.
+            id: The instance id.
+            deadline: The maximum time to wait for confirmations, in seconds.
+
+        Returns:
+            The result, whose ``unseen`` field counts the consumers that had not confirmed by the
+            deadline.
+
+        Raises:
+            Invalid: The service name, the id or the deadline is invalid.
+            UnknownService: The service has no instances.
+            UnknownInstance: The service has no instance with this id.
+            Denied: The token may not drain this instance.
+            Unavailable: The registry did not respond in time.
         """
         service = validate_service(service)
         validate_instance_id(id)
@@ -203,13 +270,23 @@ class Registry:
 
     @on_client_loop
     async def undrain(self, service: ServiceName, id: str) -> None:
-        """Let a drained instance be chosen again; one that is not drained stays as it is.
+        """Let a drained instance receive calls again.
 
-        Raises ``UnknownInstance`` if there is none.
+        This has no effect if the instance is not draining.
+
+        Args:
+            service: The service name.
+            id: The instance id.
+
+        Raises:
+            Invalid: The service name is malformed.
+            UnknownInstance: The service has no instance with this id.
+            Denied: The token may not change this instance.
+            Unavailable: The registry did not respond in time.
         """
         found = [each for each in await self._records_here(service) if each.instance.id == id]
         if not found:
-            raise UnknownInstance(f"{service} has no instance {id!r}")
+            raise UnknownInstance(f"Service {service} has no instance {id!r}.")
         if found[0].health != "draining":
             return
         desired = self._session.desired_state.find(service, id)
@@ -219,22 +296,27 @@ class Registry:
             await self._write(SetHealth(service, id, "passing"))
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
-        """Read the instances at this site linearizably, without needing any other site."""
+        """Read this site's instances linearizably, without contacting other sites."""
         if self._core.site_names is None:
             await self._core.learn_site_names(self._timeout_s)
         if not self._core.site_names:
             return (await self.resolve(service, health="any", consistency="linearizable")).records
-        # Another service may really have this name, so its answer only makes the next one current.
+        # Use this read only as a barrier for the next, because a real service may have this name.
         await self.resolve(f"{service}.{self._core.site_names[0]}", consistency="linearizable")
         records = (await self.resolve(service, health="any")).records
         return [record for record in records if not record.site]
 
     @on_client_loop
     async def report_load(self, measure: Callable[[], LoadReport | None]) -> None:
-        """Tell the registry how busy an instance is, until this is cancelled or the client closed.
+        """Report an instance's load periodically, until canceled or until the client is closed.
 
-        ``measure`` is called on the client's thread, as often as the registry asks for: up to 20
-        times a second.  It returns what has happened since its last call, or None if nothing has.
+        The registry turns the reports into weights for the "least_response_time" policy. The server
+        integrations call this method automatically.
+
+        Args:
+            measure: A function that returns the load since its previous call, or None if there is
+                nothing to report. It runs on the client thread, up to 20 times per second, and must
+                not block.
         """
         pause_s = REPORT_S
         while not self._core.is_closing:
@@ -245,8 +327,8 @@ class Registry:
                         wire.decode_number(await connection.request(wire.LOAD, wire.encode(load)))
                         / 1000
                     )
-                except WaypostError as error:  # an older node does not know of load
-                    log.debug("the load of %s was not reported: %s", load.id, error)
+                except WaypostError as error:  # Older nodes do not support load reports.
+                    log.debug("Could not report the load of %s. %s", load.id, error)
                     pause_s = 1.0
             await asyncio.sleep(pause_s)
 
@@ -265,11 +347,31 @@ class Registry:
         consistency: wire.Consistency = "default",
         max_stale: float | None = None,
     ) -> ResolveResult:
-        """Ask which instances of a service there are, by default those that should be used.
+        """Look up the instances of a service.
 
-        Never older than what this client has seen.  ``linearizable`` sees every write that was
-        acknowledged before; ``max_stale`` bounds the age in seconds.  If no registry can be reached
-        and neither was asked for, the last known answer is given, with its ``source`` and ``age``.
+        A result from the registry is never older than one this client has already seen. If the
+        registry is unreachable, the last cached result is returned, unless ``consistency`` or
+        ``max_stale`` is set.
+
+        Args:
+            service: The service name, such as "orders" or "team-a/orders".
+            health: The health state to match. The default, "resolvable", returns the healthy
+                instances, or the suspect ones if none is healthy. "any" returns all.
+            tags: Only return instances that have all of these tags.
+            zone: Only return instances in this zone.
+            version: Only return instances with this version.
+            meta: Only return instances whose metadata contains all of these pairs.
+            consistency: Pass "linearizable" to see every write acknowledged before this call.
+            max_stale: The maximum age of the result, in seconds.
+
+        Returns:
+            The matching instances, with the revision, age and source of the data.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not resolve this service.
+            TooStale: The available data is older than ``max_stale``.
+            Unavailable: The registry is unreachable and no cached result can be used.
         """
         service = validate_service(service)
         query = Query(health, tuple(tags), zone, version, dict(meta or {}))
@@ -299,7 +401,18 @@ class Registry:
 
     @on_client_loop
     async def services(self, site: str = "") -> ServiceList:
-        """List every service that has an instance here, or at another ``site``."""
+        """List all services that have at least one instance.
+
+        Args:
+            site: The name of a linked site whose services to list. Defaults to the local site.
+
+        Returns:
+            A summary of each service, with the revision, age and source of the data.
+
+        Raises:
+            Invalid: The site is unknown.
+            Unavailable: The registry did not respond in time.
+        """
         if site:
             body = await self._requests.send(
                 wire.INSPECT, lambda: wire.Inspect("services", site=site)
@@ -315,7 +428,19 @@ class Registry:
 
     @on_client_loop
     async def checks(self, service: ServiceName) -> wire.Checked:
-        """Ask what the checks of a service's instances found last, the worst first."""
+        """Return the latest health check results of a service's instances and their nodes.
+
+        Args:
+            service: The service name.
+
+        Returns:
+            Up to 1,000 results, worst status first, and the total number of checks.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not read this service.
+            Unavailable: The registry did not respond in time.
+        """
         service = validate_service(service)
         return wire.decode_checked(await self._requests.send(wire.CHECKS, lambda: service))
 
@@ -331,11 +456,31 @@ class Registry:
         near: str | None = None,
         panic: bool = False,
     ) -> Service:
-        """Give a live view of a service to pick from; the same one for the same arguments.
+        """Return a live view of a service, from which instances can be picked.
 
-        Its policies: ``least_response_time``, ``random``, ``round_robin`` and ``weighted``.
-        ``zone`` leaves out all other zones.  ``near`` only prefers one, by default
-        ``$WAYPOST_ZONE``.  With ``panic``, critical instances are used once they are the majority.
+        The view is updated in the background, so a pick sends no request. Calls with the same
+        arguments share one view.
+
+        Args:
+            name: The service name, such as "orders" or "team-a/orders".
+            policy: The load-balancing policy: "least_response_time" (the default), "random",
+                "round_robin" or "weighted".
+            tags: Only include instances that have all of these tags.
+            zone: Only include instances in this zone.
+            version: Only include instances with this version.
+            meta: Only include instances whose metadata contains all of these pairs.
+            near: The zone to prefer. Other zones receive calls only if this zone has too few usable
+                instances. Defaults to ``$WAYPOST_ZONE``.
+            panic: If True, also pick critical instances when more than half of the instances are
+                critical.
+
+        Returns:
+            The view. It is empty until the instances have been loaded, which ``Service.ready`` and
+            ``Service.call`` wait for.
+
+        Raises:
+            Invalid: The service name or the policy is invalid.
+            Unavailable: The client is closed.
         """
         live = self._core.service(
             name, policy, tags=tags, zone=zone, version=version, meta=meta, near=near, panic=panic
@@ -343,20 +488,45 @@ class Registry:
         return self._services.get(live) or self._services.setdefault(live, Service(live))
 
     def watch(self, name: ServiceName | None = None) -> Watch:
-        """Follow a service, or all of them: each instance as ``up``, then every change, once."""
+        """Watch a service for changes.
+
+        The watch first yields an "up" change for each existing instance, and then every later
+        change, once and in order.
+
+        Args:
+            name: The service name, or None to watch all services.
+
+        Returns:
+            An asynchronous iterator of changes. Close it when done, or use it in ``async with``.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Unavailable: The client is closed.
+        """
         return Watch(self._core.watch(name))
 
     @on_client_loop
     async def status(self) -> wire.NodeStatus:
-        """Ask the node that this client is connected to how it is."""
+        """Return the status of the node that this client is connected to.
+
+        Returns:
+            The node's role, revision, cluster members and usage counts.
+
+        Raises:
+            Unavailable: The registry did not respond in time.
+        """
         return wire.decode_status(await self._requests.send(wire.STATUS))
 
-    # Life
+    # Lifecycle
 
     async def close(self, *, drain: float | None = None) -> None:
-        """Deregister all that this client registered, and disconnect.  Closing twice does nothing.
+        """Deregister this client's instances, except permanent ones, and disconnect.
 
-        With ``drain``, each instance first waits so many seconds for its consumers to notice.
+        Closing twice has no effect.
+
+        Args:
+            drain: If set, drain the instances first, and wait up to this many seconds for consumers
+                to confirm.
         """
         await self._core.close(drain)
 
@@ -367,7 +537,7 @@ class Registry:
         await self.close()
 
     def _recall(self, service: ServiceName) -> ResolveResult | None:
-        """Return what is known of a service without a request, or None."""
+        """Return the cached instances of a service, or None if nothing is cached."""
         live_view = self._views.find(service)
         if live_view is not None:
             view = live_view.view

@@ -1,9 +1,9 @@
-"""Sends requests that are safe to repeat, until they are answered or there is no point in going on.
+"""Sends idempotent requests, and retries them after temporary failures.
 
-Those are reads, and drains, which change nothing when they are carried out twice (``write_sender``
-has what must be carried out once).  When a node refuses for a reason of its own, the next attempt
-goes to another one, if the registry has several, and the one after that to the first node again.
-Two bounds hold together: the caller's deadline, and a budget of retries that all requests share.
+This covers reads and drains. Writes that must be applied exactly once go through ``write_sender``.
+If the registry has several nodes, retries alternate between the current node and another node.
+
+Retries are limited both by the request's deadline and by a retry budget that all requests share.
 """
 
 import asyncio
@@ -21,18 +21,20 @@ from waypost._protocol.addresses import Address
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
-"""After the first retry, which is made at once."""
+"""The backoff from the second retry on. It is short so that many attempts fit in the timeout."""
 EARNED_PER_REQUEST: Final = 0.2
+"""The retries earned by each request. This limits the extra load to 20%, as in Finagle."""
 TOKENS_MAX: Final = 30.0
+"""The capacity of the retry budget, which is the largest burst of retries after a quiet period."""
 TOKENS_PER_S: Final = 3.0
+"""The baseline refill rate, which lets a client with few requests retry too."""
 
 
 class RetryBudget:
-    """How many retries a client may still send (Finagle's ``RetryBudget``).
+    """A token bucket that limits a client's retries, modeled on Finagle's ``RetryBudget``.
 
-    Each request earns a fifth of a retry and each retry costs one, so that retries never add more
-    than a fifth to the load of a registry that is in trouble, and a client that asks seldom still
-    gets its few.  Time arrives as an argument, in milliseconds of any monotonic clock.
+    Each request earns a fraction of a token, and each retry costs one token, so retries cannot
+    multiply the load on a struggling registry. Times are in milliseconds on any monotonic clock.
 
     Invariant: ``0 <= _tokens <= TOKENS_MAX``.
     """
@@ -44,12 +46,12 @@ class RetryBudget:
         self._at_ms = now_ms
 
     def earn(self, now_ms: int) -> None:
-        """Note a request that is sent for the first time."""
+        """Credit the budget for the first attempt of a request."""
         self._refill(now_ms)
         self._tokens = min(TOKENS_MAX, self._tokens + EARNED_PER_REQUEST)
 
     def spend(self, now_ms: int) -> bool:
-        """Take leave to retry once, or hear that the budget is empty."""
+        """Consume one retry and return True, or return False if the budget is exhausted."""
         self._refill(now_ms)
         if self._tokens < 1:
             return False
@@ -75,7 +77,7 @@ class RequestSender:
         self._is_closed = True
 
     def check_open(self) -> None:
-        """Raise ``Unavailable`` once it is closed."""
+        """Raise ``Unavailable`` if the client is closed."""
         if self._is_closed:
             raise Unavailable(CLOSED)
 
@@ -87,11 +89,13 @@ class RequestSender:
         is_patient: Callable[[], bool] = lambda: True,
         more_s: float = 0.0,
     ) -> bytes:
-        """Send a request and return the body of its answer.
+        """Send a request, retrying if necessary, and return the response body.
 
-        ``request`` says what is asked for, anew at each attempt.  ``is_patient`` tells whether a
-        registry that was lost is waited for; ``more_s`` is what the request may take on top of the
-        client's timeout.
+        Args:
+            kind: The frame kind.
+            request: A function that builds the request for each attempt, or None for an empty body.
+            is_patient: A function that returns whether to wait for a lost registry to return.
+            more_s: Extra time to allow on top of the client's timeout.
         """
         timeout_s = self._timeout_s + more_s
         self.check_open()
@@ -118,8 +122,8 @@ class RequestSender:
                         tried.append(_describe_failure(connection.address, error))
                         wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
-                        # What a lost connection owed is asked once on each that takes its place:
-                        # that adds no load to what the registry can have seen.
+                        # A retry after a lost connection is free. It happens once per new
+                        # connection, so it cannot multiply the load.
                         may_retry = not connection.is_open or self._budget.spend(_now_ms())
                         if is_too_late or not may_retry:
                             if len(tried) > 1:
@@ -130,7 +134,8 @@ class RequestSender:
             if refused is not None:
                 raise _after(tried, refused) from None
             raise TimedOut(
-                f"no answer within {timeout_s:g} s: ask again, or allow more time"
+                f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
+                "timeout."
             ) from None
 
     async def _send_to_other_node(
@@ -140,7 +145,7 @@ class RequestSender:
         try:
             return await other.request(kind, _encoded(request))
         finally:
-            other.abort("it has answered")
+            other.abort("request completed")
             await other.closed
 
 
@@ -153,8 +158,8 @@ def _describe_failure(address: Address, error: Unavailable) -> str:
 
 
 def _after(tried: list[str], error: Unavailable) -> Unavailable:
-    """The same error, telling what has been tried."""
-    message = f"{error.message} (tried {len(tried)} times: {'; '.join(dict.fromkeys(tried))})"
+    """Return a copy of the error whose message lists the failed attempts."""
+    message = f"{error.message} Tried {len(tried)} times ({'; '.join(dict.fromkeys(tried))})."
     if isinstance(error, Overloaded):
         return Overloaded(message, retry_after=error.retry_after)
     return type(error)(message)

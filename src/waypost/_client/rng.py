@@ -1,8 +1,8 @@
-"""Random numbers for picks, jitter and backoff.
+"""A private random number generator for picks, jitter and backoff.
 
-They do not come from the generator of the ``random`` module, which belongs to the user's program.
-If a program seeds that one, all its workers would pick the same instances and retry at the same
-moments, and each of our draws would change the sequence that the program wants to repeat.
+The global generator of the ``random`` module belongs to the application. If the application seeded
+it, all workers would pick the same instances and retry in lockstep. Drawing from it would also
+disturb the application's reproducible sequence.
 """
 
 import os
@@ -11,8 +11,8 @@ from typing import Final
 
 _random = Random()
 random: Final = _random.random
-"""Return a random number from 0 up to, but not including, 1."""
+"""Return a random number in [0, 1)."""
 
-# Without this, processes forked from one parent would all draw the same numbers.
+# Reseed after a fork, or all children of one parent would draw the same numbers.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_random.seed)

@@ -1,11 +1,10 @@
 """A live view of one service, from which a consumer picks instances.
 
-A watch keeps it current; while the registry is away it has what was last known, and says so.  A
-pick only reads memory: it sends no request and does not wait.  Calls made through ``call`` are
-counted, timed and always released, and the policy learns from them.
+A watch keeps the view up to date, so a pick only reads memory. Calls made through ``call`` are
+counted and timed, and the policy learns from their outcomes.
 
-The client's loop updates the view while other threads pick from it.  ``Pool`` needs a lock for
-that; one that is free costs a tenth of a microsecond.
+The client loop updates the view while other threads use it, so updates to the ``Pool`` take a lock.
+An uncontended lock costs about 0.1 microseconds.
 """
 
 import logging
@@ -28,7 +27,12 @@ log = logging.getLogger("waypost.client")
 
 
 class Service:
-    """The instances of a service, as this process knows them now."""
+    """A live view of a service, from which instances can be picked.
+
+    Create it with ``Registry.service``. The view is updated in the background, and serves the last
+    known instances while the registry is unreachable. It is empty until the first data arrives, so
+    await ``ready`` before using ``records``, ``instances`` or ``pick``.
+    """
 
     def __init__(self, live: "LiveService") -> None:
         self._live = live
@@ -45,57 +49,73 @@ class Service:
         return self._live.policy
 
     async def ready(self) -> None:
-        """Wait until the instances are known, from the registry or from the cache.
+        """Wait until the instances have been loaded from the registry or the cache.
 
         Raises:
+            Denied: The token may not watch this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
         await self._live.ready()
 
     @property
     def records(self) -> tuple[Record, ...]:
-        """All that is registered and meets the conditions, drained and unhealthy ones too."""
+        """The records of all matching instances, including drained and unhealthy instances."""
         return self._live.records
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """Those that may be picked now."""
+        """The instances that can currently be picked."""
         return tuple(endpoint.instance for endpoint in self._pool.endpoints)
 
     def pick(self) -> Instance:
-        """Choose an instance by the policy; ``NoInstance`` says why there is none.
+        """Pick an instance according to the policy, without waiting.
 
-        Nothing is counted: for a policy that learns (``least_response_time``), use ``call``.
+        The call is not tracked. Use ``call`` instead if the policy should learn from response times
+        and failures.
+
+        Returns:
+            The chosen instance.
+
+        Raises:
+            NoInstance: No instance is available, or the view has not been loaded yet.
         """
         return self._pool.pick().instance
 
     def call(self) -> "ServiceCall":
-        """Pick an instance for the body of an ``async with``, and learn from how that goes.
+        """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
 
-        The time that the body takes is the response time; an exception is a failure of the
-        instance, and so is a cancellation after a longer time than answers take.
+        The duration of the block counts as the response time, and an exception counts as a failure
+        of the instance. A cancellation counts as a failure only if the call was already unusually
+        slow.
+
+        Returns:
+            An asynchronous context manager that yields the chosen ``Instance``. Entering it awaits
+            ``ready``, and raises ``NoInstance`` if no instance is available.
         """
         return ServiceCall(self._live)
 
     @property
     def revision(self) -> Revision:
-        """The registry's revision that this is as of; 0 if it is not known."""
+        """The registry revision that this view reflects, or 0 if it is unknown."""
         return self._live.live_view.view.revision
 
     @property
     def source(self) -> Source | None:
-        """``follower`` while a watch keeps it current, ``cache`` or ``disk`` while the registry is
-        away, None before anything is known."""
+        """The origin of the data, or None before the first data arrives.
+
+        This is "follower" while the watch is connected, and "cache" or "disk" while the registry is
+        unreachable.
+        """
         return self._live.live_view.view.source
 
     @property
     def as_of(self) -> float:
-        """Unix time, in seconds, at which it was last known to be current."""
+        """The Unix time at which the data was last known to be current, in seconds."""
         return self._live.live_view.as_of_s
 
     @property
     def age(self) -> float:
-        """Seconds since it was last known to be current."""
+        """The time since the data was last known to be current, in seconds."""
         return self._live.live_view.age_s
 
 
@@ -118,18 +138,18 @@ class LiveService:
         near: str = "",
         panic: bool = False,
     ) -> None:
-        """``query`` asks for ``any`` health: which of them may be picked is the pool's to say."""
+        """Subscribe to a view. ``query`` must match any health, because the pool filters by it."""
         self._client_loop = client_loop
         self.live_view = live_view
         self._query = query
         self._timeout_s = timeout_s
         self.records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
-        self._lock = RLock()  # a handler of the log may call this very service
+        self._lock = RLock()  # Reentrant, because a log handler may call this service.
         self.is_ready = False
-        """Whether anything is known, and has come through to the pool."""
+        """Whether the pool has been filled from a loaded view."""
         self.is_closed = False
-        """Whether its client is closed, so that it changes no more."""
+        """Whether the client is closed, so that the view is no longer updated."""
         self.policy: PolicyName = policy
         self.pool = Pool(
             policy, random=random, clock=clock_ns, service=live_view.service, zone=near, panic=panic
@@ -141,7 +161,7 @@ class LiveService:
 
     @property
     def name(self) -> ServiceName:
-        """Which service it is."""
+        """The name of the service."""
         return self.live_view.service
 
     async def ready(self) -> None:
@@ -155,20 +175,20 @@ class LiveService:
         self.refresh()
 
     def begin(self, endpoint: Endpoint) -> "StartedCall":
-        """Count a call to an endpoint. It must be passed to ``end`` or ``release`` later."""
+        """Start tracking a call. Pass the result to ``end`` or ``release`` afterward."""
         if self.live_view.is_choice_wanted:
             self.live_view.is_choice_wanted = False
-            with suppress(Unavailable):  # the client is closed
+            with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(
                     partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
-        endpoint.in_flight += 1  # CPython 3.10 and later switch no threads within this statement
+        endpoint.in_flight += 1  # CPython 3.10+ does not switch threads in this statement.
         return StartedCall(self, endpoint, self._clock_ns())
 
     def end(self, started: "StartedCall", ok: bool | None) -> int:
-        """Count the call as over, and learn from it; ``ok`` is None if its caller gave up.
+        """Record the outcome of a call, and return its duration in nanoseconds.
 
-        Returns how many nanoseconds it took.
+        ``ok`` is None if the caller abandoned the call.
         """
         endpoint, now_ns = started.endpoint, self._clock_ns()
         elapsed_ns = now_ns - started.began_ns
@@ -180,7 +200,7 @@ class LiveService:
         return elapsed_ns
 
     def release(self, started: "StartedCall") -> None:
-        """Count the call as over, and learn nothing: a stream's duration is no response time."""
+        """Stop tracking a call without recording its duration, as is needed for streams."""
         with self._lock:
             self.pool.abandon(started.endpoint)
 
@@ -192,7 +212,7 @@ class LiveService:
         log.warning("%s/%s: %s", self.name, endpoint.id, endpoint.why or endpoint.why_ejected)
 
     def refresh(self) -> None:
-        """Take what the view has become."""
+        """Update the records and the pool from the view."""
         records = tuple(select(self.live_view.view.records.values(), self._query))
         with self._lock:
             self.records = records
@@ -201,7 +221,7 @@ class LiveService:
 
 
 class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
-    """A call under way."""
+    """A call in flight."""
 
     service: LiveService
     endpoint: Endpoint
@@ -209,7 +229,10 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
 
 
 class ServiceCall:
-    """One call of one instance, from pick to release, for ``async with``."""
+    """An async context manager that picks an instance on entry and records the outcome on exit.
+
+    Create it with ``Service.call``.
+    """
 
     __slots__ = ("_service", "_started")
 
@@ -233,7 +256,7 @@ class ServiceCall:
 
 
 def went_well(error: BaseException | None) -> bool | None:
-    """Say how a call ended: answered, failed, or None if its caller gave up."""
+    """Return True if a call succeeded, False if it failed, and None if it was interrupted."""
     if error is None:
         return True
     return False if isinstance(error, Exception) else None

@@ -1,12 +1,12 @@
-"""What was last known of each service, for the time when no registry answers.
+"""Caches the last known instances of each service, for use while the registry is unreachable.
 
-It is in memory for this process, and on disk for processes that start while the registry is away.
-There is one small file per registry and service, replaced atomically at most once a second.  Files
-are never synced, because a lost cache costs nothing.  Their number and size are bounded; the oldest
-are removed first.
+The in-memory cache serves this process, and the disk cache serves processes that start during an
+outage. There is one file per registry and service, which is replaced atomically at most once per
+second. Files are not synced, because losing the cache is harmless. Their number and size are
+limited, and the oldest files are removed first.
 
-A file that cannot be read or written is reported once and otherwise ignored: the cache must never
-be the reason why something fails.
+The cache must never cause a failure, so the first I/O error is logged and all are otherwise
+ignored.
 """
 
 import asyncio
@@ -25,21 +25,26 @@ from waypost.model import Instance, Record, ServiceName, Source
 log = logging.getLogger("waypost.client")
 
 FORMAT: Final = 1
+"""The version of the file format. Files with another version are ignored."""
 WRITE_AFTER_S: Final = 1.0
+"""The delay before writing to disk, which merges a burst of changes into one write."""
 FILES_MAX: Final = 512
+"""The maximum number of cache files. It bounds disk usage and the cost of pruning."""
 FILE_BYTES_MAX: Final = 16 << 20
+"""The maximum size of a cache file. It bounds the blocking read on the client loop."""
 REMEMBERED_MAX: Final = 1024
+"""The maximum number of services cached in memory, for clients that resolve many names."""
 
 
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A service as the registry last told it."""
+    """The last known instances of a service."""
 
     format: int
     registry: str
     service: ServiceName
     cluster: str
     as_of_ms: int
-    """Unix time, in milliseconds, at which it was last known to be so."""
+    """The Unix time at which the records were last current, in milliseconds."""
     records: list[Record]
 
 
@@ -48,19 +53,22 @@ _decode = msgspec.msgpack.Decoder(CachedService).decode
 
 
 def directory_default() -> Path:
-    """Where caches belong (XDG Base Directory Specification)."""
+    """Return the default cache directory, per the XDG Base Directory Specification."""
     base = os.environ.get("XDG_CACHE_HOME", "")
     return (Path(base) if Path(base).is_absolute() else Path.home() / ".cache") / "waypost"
 
 
 class ServiceCache:
-    """The last known good answers of one registry.
+    """The cache of last known instances for one registry.
 
-    Invariant: ``_due`` holds what has changed since it was last written.
+    Invariant: ``_due`` holds the services that have changed since they were last written.
     """
 
     def __init__(self, directory: Path | None, registry: str) -> None:
-        """``directory`` of None keeps it in memory only; ``registry`` names it among others."""
+        """Create a cache, which is in memory only if ``directory`` is None.
+
+        ``registry`` distinguishes this registry's files from others in the same directory.
+        """
         self._directory = directory
         self._registry = registry
         self._remembered: dict[ServiceName, CachedService] = {}
@@ -72,11 +80,11 @@ class ServiceCache:
     def known(
         self, service: ServiceName, cluster: str, as_of_ms: int, records: list[Record]
     ) -> CachedService:
-        """Make an entry."""
+        """Build a cache entry for this registry."""
         return CachedService(FORMAT, self._registry, service, cluster, as_of_ms, records)
 
     def remember(self, known: CachedService) -> None:
-        """Keep an answer, in memory and on disk."""
+        """Store an entry in memory, and schedule writing it to disk."""
         self._remembered.pop(known.service, None)
         self._remembered[known.service] = known
         while len(self._remembered) > REMEMBERED_MAX:
@@ -84,21 +92,21 @@ class ServiceCache:
         self.write_later(known.service, lambda: known)
 
     def preload(self, instances: Iterable[Instance]) -> None:
-        """Know these as healthy from the start."""
+        """Add static instances to the in-memory cache as healthy."""
         for instance in instances:
             empty = self.known(instance.service, "", time.time_ns() // 1_000_000, [])
             known = self._remembered.setdefault(instance.service, empty)
             known.records.append(Record(instance, "passing", 0, "", False, "", 0))
 
     def recall(self, service: ServiceName) -> tuple[CachedService, Source] | None:
-        """Say what was last known of a service, and where from; None if nothing was."""
+        """Return the cached entry of a service and its source, or None if there is no entry."""
         if service in self._remembered:
             return self._remembered[service], "cache"
         known = self._read(service)
         return None if known is None else (known, "disk")
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
-        """Write what ``make`` returns then, within a second or so."""
+        """Schedule a write. ``make`` is called to build the entry just before it is written."""
         if self._directory is None:
             return
         self._due[service] = make
@@ -107,12 +115,12 @@ class ServiceCache:
             self._timer = loop.call_later(WRITE_AFTER_S, self._start_writing)
 
     async def close(self) -> None:
-        """Write what is due."""
+        """Flush the pending writes."""
         if self._timer is not None:
             self._timer.cancel()
         if self._writing is not None:
             await asyncio.wait([self._writing])
-        # Not in another thread: at the interpreter's exit there may be none to be had.
+        # Write synchronously, because new threads may not start during interpreter shutdown.
         self._write(self._take_due())
 
     def _start_writing(self) -> None:
@@ -145,7 +153,7 @@ class ServiceCache:
         except FileNotFoundError:
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            self._complain(f"{path} cannot be read, and is not used: {error}")
+            self._complain(f"Ignoring the unreadable cache file {path}: {error}")
             return None
         if (known.format, known.registry, known.service) != (FORMAT, self._registry, service):
             return None
@@ -160,20 +168,21 @@ class ServiceCache:
                 self._write_one(known)
             self._prune()
         except OSError as error:
-            self._complain(f"the last known answers cannot be kept in {self._directory}: {error}")
+            self._complain(f"Cannot write the service cache to {self._directory}: {error}")
 
     def _write_one(self, known: CachedService) -> None:
         content = _encode(known)
         path = self._path(known.service)
         if len(content) > FILE_BYTES_MAX:
             self._complain(
-                f"{known.service}: {len(content)} bytes are not kept on disk, at most "
-                f"{FILE_BYTES_MAX} are: while no registry answers, a new process will not know it"
+                f"Service {known.service} is too large for the disk cache ({len(content)} bytes, "
+                f"limit {FILE_BYTES_MAX}). New processes cannot resolve it while the registry is "
+                "unreachable."
             )
             path.unlink(missing_ok=True)
             return
         beside = path.with_suffix(f".{os.getpid()}.tmp")
-        beside.touch(mode=0o600)  # as what it tells may be
+        beside.touch(mode=0o600)  # The instance data may be confidential.
         beside.write_bytes(content)
         beside.replace(path)
 
@@ -195,5 +204,5 @@ class ServiceCache:
 def _modified_at(path: Path) -> float:
     try:
         return path.stat().st_mtime
-    except FileNotFoundError:  # another process pruned it
+    except FileNotFoundError:  # Another process pruned the file.
         return 0.0

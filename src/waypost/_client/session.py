@@ -1,8 +1,8 @@
-"""The session of a client: it keeps all that the client registered, for as long as it is attached.
+"""The client's session, which keeps its instances registered.
 
-There is one per client, whatever it registers: its lease and its grace period are the shortest that
-any of its registrations asked for.  On each new connection the session is attached first.  Then
-whatever the registry lacks is sent in one write.
+Each client has one session. Its lease and grace period are the shortest that any registration
+requested. On each new connection, the session is attached first, and then all missing instances are
+sent in one write.
 """
 
 import asyncio
@@ -30,14 +30,22 @@ from waypost.model import Health, Instance, InstanceId, ServiceName
 log = logging.getLogger("waypost.client")
 
 GOODBYE_S: Final = 1.0
+"""How long to wait for the registry when leaving. It is short because the lease is a fallback."""
 VERIFY_AFTER_S: Final = (0.2, 2.0)
-"""The registry dials the instance twice, because many programs register just before they listen."""
+"""The delays before the registry checks that a new instance is reachable.
+
+There are two attempts, because many programs register just before they start listening.
+"""
 ATTEMPTS_PER_LEASE: Final = 3
-"""After a restart the registry grants each session one lease.  Its client must return within it."""
+"""The minimum number of reconnection attempts per lease.
+
+After a restart, the registry grants each session one lease period, and the client must reconnect
+within that time even if an attempt fails.
+"""
 
 
 class ClientSession:
-    """Keeps the registry up to date with what this client wants registered."""
+    """Synchronizes the registry with this client's desired state."""
 
     def __init__(
         self,
@@ -52,10 +60,10 @@ class ClientSession:
         self.client_loop = client_loop
         self.channel = channel
         self.timeout_s = timeout_s
-        """For how long the registry is waited for."""
+        """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()
         self._retry = Retry(self.push, channel.leave)
-        """Attaches the session again."""
+        """Schedules retries of the attachment and of failed commands."""
         self._session_id = secrets.token_urlsafe(16)
         self._writes = writes
         self._requests = requests
@@ -63,18 +71,18 @@ class ClientSession:
         writes.on_unattached = self._unattached
         self._cluster = ""
         self._lease_ms: tuple[int, int] | None = None
-        """The session's ttl and grace; None until something is registered under it."""
+        """The session's TTL and grace period, or None until the first leased registration."""
         self._is_attached = False
         self._attaching: asyncio.Task[None] | None = None
         self._connection: Connection | None = None
         self._is_careful = False
-        """One bad command made a whole write fail: send each command alone, to find it."""
+        """Whether commands are sent one at a time, to find which one made a batch fail."""
         self._alone: Due | None = None
         self._changed = asyncio.Event()
         self._verifying: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
 
-    # What providers want
+    # Provider operations
 
     def begin(
         self,
@@ -85,7 +93,7 @@ class ClientSession:
         health: Health,
         checks: tuple[Check, ...] | None = None,
     ) -> DesiredInstance:
-        """Register an instance; this client's session keeps it alive unless ``ttl_ms`` is 0."""
+        """Start registering an instance. It belongs to the session unless ``ttl_ms`` is 0."""
         self._requests.check_open()
         desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
         self.desired_state.add(desired)
@@ -95,9 +103,9 @@ class ClientSession:
         return desired
 
     async def settle(self, desired: DesiredInstance, timeout_s: float | None = None) -> None:
-        """Wait until the registry has acknowledged what is wanted now, or raise why it has not.
+        """Wait until the registry has acknowledged the instance's current state, or raise.
 
-        Afterwards this client's own views show it, too.
+        On return, this client's own views also reflect the change.
         """
         version = desired.version
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
@@ -115,7 +123,7 @@ class ClientSession:
         await self.show(desired.instance.service)
 
     async def show(self, service: ServiceName) -> None:
-        """Bring this client's own views of a service up to what it has just changed."""
+        """Wait until this client's views of a service reflect the client's own writes."""
         connection = self.channel.connection
         if connection is not None and self._views.is_behind(service, self.channel.seen):
             with suppress(WaypostError, TimeoutError):
@@ -128,7 +136,7 @@ class ClientSession:
     async def drain(
         self, service: ServiceName, instance_id: InstanceId, deadline_s: float, incarnation: int = 0
     ) -> wire.Drained:
-        """Take an instance out of new picks; with an incarnation, only if it still has that."""
+        """Drain an instance. A nonzero ``incarnation`` must match the registered incarnation."""
         request = wire.Drain(service, instance_id, round(deadline_s * 1000), incarnation)
         body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
         drained = wire.decode_drained(body)
@@ -137,26 +145,28 @@ class ClientSession:
         return drained
 
     def leave(self, desired: DesiredInstance) -> None:
-        """Deregister an instance."""
+        """Start deregistering an instance."""
         self.desired_state.leave(desired)
         self._notify_waiters()
         self.push()
 
     async def ended(self, desired: DesiredInstance) -> WaypostError | None:
-        """Wait until an instance is not registered any more; return the error that ended it."""
+        """Wait until a registration ends, and return the error that ended it, if any."""
         while not desired.has_ended:
             await self._changed.wait()
         return desired.error
 
     def pause_process(self, is_still: bool) -> None:
-        """Report that the program's event loop stands still, or that it turns again."""
+        """Report that the application's event loop is blocked, or that it has recovered."""
         if is_still:
-            log.error("the event loop has stood still for a minute: its instances are critical")
+            log.error(
+                "The event loop has been blocked for a minute. Marking its instances as critical."
+            )
         self.desired_state.pause_process(is_still)
         self.push()
 
     def push(self) -> None:
-        """Send what is due: first the session, then the commands."""
+        """Attach the session if necessary, and otherwise send the commands that are due."""
         if self._connection is None or self._attaching is not None or self._retry.is_due:
             return
         if self._lease_ms is not None and not self._is_attached:
@@ -173,7 +183,7 @@ class ClientSession:
             future.add_done_callback(partial(self._on_response, due))
 
     def verify(self, desired: DesiredInstance) -> None:
-        """Have the registry dial the advertised address once registered; warn if it cannot."""
+        """Check in the background that the registry can reach an instance, and warn if not."""
         task = self._loop.create_task(self._verify(desired))
         self._verifying.add(task)
         task.add_done_callback(self._verifying.discard)
@@ -183,7 +193,7 @@ class ClientSession:
             await self._changed.wait()
         instance = desired.instance
         body = wire.encode(wire.Verify(instance.service, instance.id))
-        verified = wire.Verified(False, "not asked", "")
+        verified = wire.Verified(False, "not checked", "")
         for after_s in VERIFY_AFTER_S:
             await asyncio.sleep(after_s)
             if desired.state != "registered" or self._connection is None:
@@ -191,24 +201,24 @@ class ClientSession:
             try:
                 verified = wire.decode_verified(await self._connection.request(wire.VERIFY, body))
             except WaypostError as error:
-                log.debug("%s could not be verified: %s", instance.id, error)
+                log.debug("Could not verify that %s is reachable. %s", instance.id, error)
                 return
             if verified.reachable:
                 return
         log.warning(
-            "%s is registered as %s, but the registry cannot reach it there (%s). It sees this "
-            "process at %s. If consumers cannot reach it either, register with host= (the address "
-            "that they can reach), and listen on it.",
+            "%s is registered at %s, but the registry cannot connect to that address (%s). The "
+            "registry sees this process at %s. If consumers cannot connect either, set host= to "
+            "an address that they can reach, and listen on it.",
             instance.id,
             join_host_port(instance.host, instance.port),
             verified.why,
             verified.seen_as or "an unknown address",
         )
 
-    # The channel calls these
+    # ChannelListener callbacks
 
     def connected(self, connection: Connection) -> None:
-        """Attach the session to this connection; then send what the registry does not know."""
+        """Attach the session to a new connection, and then send the missing instances."""
         self.disconnected()
         if connection.welcome.cluster != self._cluster:
             self._cluster = connection.welcome.cluster
@@ -220,7 +230,7 @@ class ClientSession:
         self.push()
 
     def disconnected(self) -> None:
-        """Send nothing until the next connection."""
+        """Stop sending until the next connection is established."""
         self._connection = None
         self._is_attached = False
         if self._attaching is not None:
@@ -230,28 +240,28 @@ class ClientSession:
         self._notify_waiters()
 
     def _unattached(self) -> None:
-        """Attach the session again: the node does not know it on this connection."""
+        """Schedule a reattachment, because the node rejected a write for an unattached session."""
         self._is_attached = False
-        self._retry.later(UnknownSession("session: it is not attached to this connection"))
+        self._retry.later(UnknownSession("The session is not attached to this connection."))
 
     def _moved(self, connection: Connection) -> None:
-        """Attach the session here again: it was attached elsewhere, but this client is here."""
+        """Reattach the session after the node reports that another connection has taken it."""
         if connection is self._connection and self._is_attached:
             log.warning(
-                "%s: the session was attached elsewhere: attaching it here again",
+                "The session was attached to another connection. Reattaching it at %s.",
                 connection.address,
             )
             self._is_attached = False
             self.push()
 
     def _superseded(self, by: wire.Holding) -> None:
-        """Give up an instance whose id another process has registered."""
+        """End the registration of an instance whose id another process has taken over."""
         if (desired := self.desired_state.superseded(by)) is not None:
             _log_end(desired)
             self._notify_waiters()
 
     async def close(self) -> None:
-        """End the session; the registry removes its instances at once."""
+        """Close the session, which makes the registry remove its instances immediately."""
         for task in list(self._verifying):
             task.cancel()
         connection, was_attached = self._connection, self._is_attached
@@ -264,7 +274,7 @@ class ClientSession:
             desired.state = "left"
         self._notify_waiters()
 
-    # The session
+    # Lease and attachment
 
     def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
         before = self._lease_ms
@@ -295,7 +305,7 @@ class ClientSession:
         self.desired_state.attached(attached.revision, _by_key(attached.holds))
         self.push()
 
-    # Answers
+    # Responses
 
     def _on_response(self, due: Due, future: "asyncio.Future[Written]") -> None:
         error = None if future.cancelled() else future.exception()
@@ -320,13 +330,13 @@ class ClientSession:
             raise error
         if isinstance(error, Invalid) and due is self._alone:
             self.desired_state.refused(due, error)
-            log.error("%s cannot be registered: %s", due.desired.instance.id, error)
+            log.error("Cannot register %s. %s", due.desired.instance.id, error)
             self._notify_waiters()
             self.push()
             return
         self.desired_state.failed(due)
         if isinstance(error, Denied) and due is self._alone:
-            # Somebody may allow it yet.  Until then the others have their turn first.
+            # The grant may be added later, so keep retrying, but send the other instances first.
             self.desired_state.postpone(due.desired)
             self._retry.later(error)
         elif isinstance(error, Invalid | Denied):
@@ -339,17 +349,18 @@ class ClientSession:
         name = f"{desired.instance.service}/{desired.instance.id}"
         if self._connection is None:
             return Unavailable(
-                f"{name}: not told within {timeout_s:g} s: {self.channel.unavailable()}"
+                f"Could not send the change to {name} within {timeout_s:g} s. "
+                f"{self.channel.unavailable()}"
             )
         is_denied = isinstance(self._retry.error, Denied)
         retry = self._writes.retry if self._is_attached and not is_denied else self._retry
         if retry.error is not None:
             error = type(retry.error)
             kind = error if issubclass(error, Unavailable) else Unavailable
-            return kind(f"{retry.error} (tried {retry.failures} times in {timeout_s:g} s)")
+            return kind(f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s.")
         return TimedOut(
-            f"{name}: no answer within {timeout_s:g} s; it may still be carried out, and is said "
-            "again as long as it is wanted"
+            f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. The "
+            "change may still be applied, and the client will keep retrying."
         )
 
     def _notify_waiters(self) -> None:
@@ -359,7 +370,12 @@ class ClientSession:
 
 def _log_end(desired: DesiredInstance) -> None:
     instance = desired.instance
-    log.error("%s of %s stands down: %s", instance.id, instance.service, desired.error)
+    log.error(
+        "Instance %s of %s is no longer registered. %s",
+        instance.id,
+        instance.service,
+        desired.error,
+    )
 
 
 def _by_key(holds: list[wire.Holding] | None) -> dict[tuple[str, str], int] | None:

@@ -1,12 +1,11 @@
-"""The thread of this process that all of its clients run on, with an event loop of its own.
+"""The background thread and event loop that all clients of a process share.
 
-An instance must not be given up because the program's own event loop is busy, so nothing that keeps
-a client known to the registry runs there.  Blocking code and asyncio use a client alike: what is
-asked for in any thread is done on the client's loop.
+Leases are renewed on this loop, so a busy application loop cannot get an instance evicted. Both
+blocking and asyncio callers submit their work to this loop.
 
-The thread runs while any client is open.  A forked child does not have it: clients that the child
-inherited say so, and the child starts a thread of its own when it opens a client.  Clients that are
-still open when the process ends are closed then.
+The thread runs while any client is open, and clients that are still open at exit are closed
+automatically. The thread does not survive a fork. In the child, inherited clients raise
+``Unavailable``, and opening a new client starts a new thread.
 """
 
 import asyncio
@@ -25,40 +24,42 @@ from waypost.errors import Unavailable
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
-CLOSED: Final = "this client is closed: open another with waypost.connect()"
+CLOSED: Final = "The client is closed. Open a new one with waypost.connect()."
 INHERITED: Final = (
-    "this client was inherited by a forked process, and is its parent's: open one here with "
-    "waypost.connect()"
+    "The client was inherited from the parent process and cannot be used after a fork. Open a "
+    "new one with waypost.connect()."
 )
 STOP_S: Final = 5.0
+"""How long process exit waits for clients to close. It covers the timeouts of all closing steps."""
 SHUTDOWN_TIMEOUT_S: Final = 1.0
+"""How long the thread waits for leftover tasks, which normally finish immediately."""
 
 
 class ClientLoop:
-    """An event loop that clients run on, and the way there from other threads and loops."""
+    """An event loop that runs clients, with methods to submit work from other threads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._lock = threading.Lock()
         self._why_not = ""
-        """Why this loop accepts nothing any more; empty while it does."""
+        """The reason why the loop rejects new work, or "" while it accepts work."""
 
     @property
     def is_here(self) -> bool:
-        """Whether the caller runs on this loop already."""
+        """Whether the caller is running on this loop."""
         try:
             return asyncio.get_running_loop() is self.loop
-        except RuntimeError:  # none runs here
+        except RuntimeError:  # This thread has no running loop.
             return False
 
     async def run(self, what: Coroutine[Any, Any, _T]) -> _T:
-        """Run a coroutine there, and wait for it here; cancelled here, it is cancelled there."""
+        """Run a coroutine on this loop and await its result. Cancellation is propagated."""
         if self.is_here:
             return await what
         return await asyncio.wrap_future(self.submit(what))
 
     def wait(self, what: Coroutine[Any, Any, _T]) -> _T:
-        """Run a coroutine there, and block this thread meanwhile; an interrupt cancels it."""
+        """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
         future = self.submit(what)
         try:
             return future.result()
@@ -66,7 +67,7 @@ class ClientLoop:
             future.cancel()
 
     def call(self, what: Callable[[], _T]) -> _T:
-        """Call a function there that does not wait for anything, and return its result."""
+        """Call a non-blocking function on this loop, and return its result."""
         if self.is_here:
             return what()
 
@@ -76,7 +77,7 @@ class ClientLoop:
         return self.wait(call())
 
     def soon(self, what: Callable[[], object]) -> None:
-        """Have a function called there, after everything that was submitted before."""
+        """Call a function on this loop without waiting, after any work submitted earlier."""
         if self.is_here:
             what()
             return
@@ -86,7 +87,7 @@ class ClientLoop:
             self.loop.call_soon_threadsafe(what)
 
     def submit(self, what: Coroutine[Any, Any, _T]) -> "Future[_T]":
-        """Start a coroutine there; raises ``Unavailable`` if that thread has ended."""
+        """Start a coroutine on this loop, or raise ``Unavailable`` if the loop has stopped."""
         with self._lock:
             if not self._why_not:
                 return asyncio.run_coroutine_threadsafe(what, self.loop)
@@ -94,13 +95,13 @@ class ClientLoop:
         raise Unavailable(self._why_not)
 
     def end(self, why: str) -> None:
-        """Accept nothing more."""
+        """Reject all further work, with ``why`` as the error message."""
         with self._lock:
             self._why_not = self._why_not or why
 
     def end_in_child(self) -> None:
-        """Accept nothing in a forked child: the thread exists only in its parent."""
-        self._lock = threading.Lock()  # another thread of the parent may have held it
+        """Reject all work in a forked child, where the thread does not exist."""
+        self._lock = threading.Lock()  # Another thread may have held the lock during the fork.
         self.end(INHERITED)
 
 
@@ -130,7 +131,7 @@ _C = TypeVar("_C", bound=Client)
 def on_client_loop(
     method: Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]]:
-    """Have a method run on the client loop, wherever it is awaited."""
+    """Decorate an async method to run on the client loop, regardless of where it is awaited."""
 
     @wraps(method)
     async def run(self: _L, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -140,15 +141,15 @@ def on_client_loop(
 
 
 def has_green_threads() -> bool:
-    """Whether gevent has turned threads into greenlets."""
+    """Return True if gevent has monkey-patched threads into greenlets."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def _selector_for_greenlets() -> selectors.BaseSelector:
-    """Hide the event loop while it waits, which is when other greenlets run.
+    """Create a selector that unsets the running event loop while other greenlets run.
 
-    Otherwise it would seem to run in every request, which Django refuses.
+    Otherwise, every request handler would appear to run inside an event loop, which Django rejects.
     """
     selector: Any = selectors.DefaultSelector()
     select, set_running = selector.select, asyncio._set_running_loop  # pyright: ignore[reportPrivateUsage]
@@ -166,10 +167,10 @@ def _selector_for_greenlets() -> selectors.BaseSelector:
 
 
 class ClientThread(ClientLoop):
-    """The thread for clients.  Invariant: it runs as long as ``count`` is not 0."""
+    """The shared client thread, which runs while ``count`` is greater than 0."""
 
     def __init__(self) -> None:
-        # Not uvloop, whatever the policy: a loop that was forked away must be safe to abandon.
+        # Never use uvloop here, because a forked child must be able to abandon the loop safely.
         selector = _selector_for_greenlets() if has_green_threads() else None
         super().__init__(asyncio.SelectorEventLoop(selector))
         self.clients: set[Client] = set()
@@ -179,14 +180,14 @@ class ClientThread(ClientLoop):
         self.thread.start()
 
     def stop(self) -> None:
-        """End the thread once it has finished its work."""
+        """Stop the thread after it finishes the work that was already submitted."""
         self.end(CLOSED)
         self.loop.call_soon_threadsafe(self.loop.stop)
 
     def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
-        if left := asyncio.all_tasks(self.loop):  # their clients are closed: they end by themselves
+        if left := asyncio.all_tasks(self.loop):  # Tasks of closed clients finish on their own.
             self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
@@ -195,23 +196,23 @@ class ClientThread(ClientLoop):
 
 
 class _Threads:
-    """The thread for clients, if there is one, in this process."""
+    """Starts and stops the client thread of this process by reference counting."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._thread: ClientThread | None = None
         self._inherited: list[ClientThread] = []
-        """Referenced in a forked child, so that none of them is ever finalised there."""
+        """Threads inherited through a fork. The references prevent their finalization."""
 
     def enter(self) -> ClientThread:
-        """Return the thread, and start it if it does not run; each call needs a ``leave``."""
+        """Return the thread, starting it if necessary. Pair each call with ``leave``."""
         with self._lock:
             thread = self._thread = self._thread or ClientThread()
             thread.count += 1
         return thread
 
     def leave(self, thread: ClientThread) -> None:
-        """End the thread after its last client."""
+        """Release the thread, and stop it if this was its last client."""
         with self._lock:
             thread.count -= 1
             if thread.count:
@@ -220,16 +221,16 @@ class _Threads:
         thread.stop()
 
     def close_all(self) -> None:
-        """Close every client at the end of the process."""
+        """Close all clients at process exit."""
         thread = self._thread
         if thread is None:
             return
-        with suppress(Unavailable):  # it has just ended
+        with suppress(Unavailable):  # The thread may have just stopped.
             wait([thread.submit(client.close()) for client in list(thread.clients)], STOP_S)
         thread.thread.join(SHUTDOWN_TIMEOUT_S)
 
     def leave_behind(self) -> None:
-        """Start without any, in a forked child."""
+        """Abandon the parent's thread in a forked child."""
         self._lock = threading.Lock()
         if self._thread is not None:
             self._thread.end_in_child()
@@ -244,7 +245,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:
-    """Open a client on the thread for clients."""
+    """Open a client on the shared client thread."""
     thread = _threads.enter()
 
     def begin() -> _C:
@@ -260,7 +261,7 @@ def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:
 
 
 def has_closed(client: Client) -> None:
-    """Note that a client is closed; the thread ends with the last one."""
+    """Remove a closed client, and stop the thread if no clients remain."""
     thread = client_loop_of(client)
     if isinstance(thread, ClientThread) and client in thread.clients:
         thread.clients.discard(client)

@@ -1,17 +1,16 @@
-"""What this client knows of a service (or of all), and which changes its user must hear of.
+"""Merges watch events into a client's view of a service, and computes the changes to report.
 
-A view takes snapshots and changes as they come, from any node and over any number of connections,
-and returns the changes that its user must hear of: each once and in order, as if there had been one
-uninterrupted watch.  Repeated and outdated news, and snapshots of what is known already, return
-nothing.
+A view accepts snapshots and changes from any node and any number of connections. It reports each
+change once and in order, as if there had been one uninterrupted watch. Duplicate and outdated
+events produce no changes.
 
-A registry that lost its data (an in-memory one that was restarted) comes back as another cluster
-and knows no instance until the providers have registered again.  An instance that is missing from
-its first snapshot is therefore kept for a while, and reported as gone only if it has not returned
-by then: consumers notice nothing when such a registry restarts.
+An in-memory registry restarts with a new cluster id and no instances. Instances that are missing
+from its first snapshot are therefore retained for a while, and are reported as removed only if
+their providers do not register them again. This hides the restart from consumers.
 
-Invariants: ``revision`` never goes back within one cluster; ``held`` is a part of ``records``.
-Knows no clock: whoever drives it says when those that are held have had their time.
+Invariants: ``revision`` never decreases within one cluster, and ``held`` is a subset of the keys of
+``records``. This module reads no clock, so the owner must call ``lapse`` to expire retained
+instances.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,7 +26,7 @@ Key = tuple[ServiceName, InstanceId]
 
 
 class View:
-    """The records of what is watched, as of ``revision`` of ``cluster``."""
+    """The watched records, as of ``revision`` in ``cluster``."""
 
     __slots__ = ("cluster", "held", "records", "revision", "source")
 
@@ -36,30 +35,31 @@ class View:
         self.cluster = ""
         self.revision: Revision = 0
         self.source: Source | None = None
-        """Where it comes from; None while nothing at all is known.
+        """The origin of the records, or None before the view is loaded.
 
-        ``follower`` while a watch keeps it current, as a replica of the registry's state would be.
+        A live view reports "follower", because it replicates the registry's state.
         """
         self.held: set[Key] = set()
-        """Kept although the registry does not know them, since it lost its data."""
+        """The instances that are retained after the registry lost its data."""
 
     def resume_at(self, cluster: str) -> Revision:
-        """Say from which revision a watch has to go on; 0 asks for a snapshot."""
+        """Return the revision to resume a watch from, or 0 to request a snapshot."""
         return self.revision if cluster == self.cluster else 0
 
     def load(self, cluster: str, records: Sequence[Record], source: Source) -> list[Change]:
-        """Begin with what was known before; nothing that is known here gives way to it."""
+        """Initialize the view from cached records, unless it is already loaded."""
         if self.source is not None:
             return []
         changes = self._become(records, 0)
-        # The revision stays 0: what was kept may lack what no consumer would have picked.
+        # Leave the revision at 0 to force a snapshot, because the cache may omit unhealthy
+        # instances.
         self.cluster, self.source = cluster, source
         return changes
 
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
-        """Take a snapshot."""
+        """Apply a snapshot, and return the resulting changes."""
         if cluster == self.cluster and revision < self.revision:
-            # A node that lags behind the one that was watched before; its changes will catch up.
+            # This node lags behind the previous node. Ignore the snapshot, and let it catch up.
             self.source = "follower"
             return []
         fresh = {_key(record) for record in records}
@@ -72,7 +72,7 @@ class View:
         return changes
 
     def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
-        """Take what changed up to and with ``revision``."""
+        """Apply the changes up to and including ``revision``, and return those to report."""
         reported: list[Change] = []
         for change in changes:
             if change.revision <= self.revision:
@@ -96,17 +96,17 @@ class View:
         return reported
 
     def confirm(self, revision: Revision) -> None:
-        """Take a bookmark: nothing changed up to ``revision``."""
+        """Apply a bookmark, which confirms that nothing changed up to ``revision``."""
         self.revision = max(self.revision, revision)
         self.source = "follower"
 
     def lost(self) -> None:
-        """The watch broke: what is known is served on, as what it is."""
+        """Mark the records as cached, because the watch was disconnected."""
         if self.source == "follower":
             self.source = "cache"
 
     def lapse(self) -> list[Change]:
-        """Let go of what was held and has not returned: its time is up."""
+        """Remove the retained instances that did not register again, and return the changes."""
         gone = [key for key in self.records if key in self.held]
         self.held = set()
         return [_down(self.records.pop(key), self.revision) for key in gone]
@@ -129,9 +129,9 @@ def diff(
     *,
     keep: set[Key] | frozenset[Key] = frozenset(),
 ) -> list[Change]:
-    """Say what changed between two states: what came and changed, by revision; then what went.
+    """Return the changes between two states, with additions and updates in revision order.
 
-    What went is told last, so that whoever follows never runs out of instances halfway.
+    Removals come last, so that a consumer never runs out of instances partway through.
     """
     changes: list[Change] = []
     for key, record in after.items():
@@ -154,7 +154,7 @@ def _down(record: Record, revision: Revision) -> Change:
 
 
 def _is_same(a: Record, b: Record) -> bool:
-    """Whether nothing but the book-keeping of the registry differs."""
+    """Return True if two records differ only in bookkeeping fields, such as the revision."""
     return (
         a.instance == b.instance
         and a.health == b.health

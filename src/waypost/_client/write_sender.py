@@ -1,11 +1,11 @@
-"""Sends writes, and repeats them until their outcome is known.
+"""Sends writes, and retries them until their outcome is known.
 
-Commands of one turn of the event loop travel in one frame.  What a node refuses for the moment, and
-what was under way when a connection ended, is sent again: on the next connection, or after a wait
-that grows with each failure.  That ends with an answer, with an error that will not go away, or
-when nobody waits for the command any more.
+Commands from one event loop iteration are batched into one frame. A batch is resent with backoff
+after a temporary error, and on the next connection after a disconnect. Retries stop when a response
+or a permanent error arrives, or when all callers have stopped waiting.
 
-Nothing is sent before ``open``, because a write that names a session must find it attached.
+Nothing is sent before ``open``, because a write that refers to a session fails unless the session
+is attached.
 """
 
 import asyncio
@@ -31,38 +31,39 @@ from waypost.errors import (
 from waypost.model import Revision
 
 _HEAD_BYTES: Final = 16
+"""The space reserved for the header and array prefix when computing the size of a batch."""
 _T = TypeVar("_T")
 
 
 class WriteBatch(Generic[_T]):
-    """Commands that travel together, in a WRITE frame that has one id for good.
+    """A group of commands that are sent in one WRITE frame with a fixed id.
 
-    A batch whose answer is lost is sent again as it is, under the same id, over whichever
-    connection: the registry carries it out once, and answers again what it answered then.
+    If the response is lost, the batch is resent unchanged with the same id, possibly on another
+    connection. The registry applies it once and replays the original response.
     """
 
     __slots__ = ("body", "id", "is_doubtful", "number", "tags")
 
     def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
         self.number = number
-        """The number of batches that were made before this one."""
+        """The sequence number of this batch, starting at 0."""
         self.id = batch_id
         self.body = body
         self.tags = tags
         self.is_doubtful = False
-        """Whether the registry may have carried it out already."""
+        """Whether the registry may already have applied the batch."""
 
 
 class WriteWindow(Generic[_T]):
-    """What waits to be sent, and what waits to be answered.
+    """A sliding window of queued commands and unacknowledged batches.
 
-    The registry remembers only so many writes of a client (``catalog.origins``).  So while a batch
-    may still have to be sent again, no more are sent after it than would let the registry forget
-    it; what comes meanwhile waits, and becomes a larger batch when there is room.
+    The registry deduplicates only the last ``WRITES_PER_CLIENT`` writes of a client. The window
+    therefore stops creating batches when the oldest unacknowledged batch would fall out of that
+    range. Further commands are queued, and form a larger batch once there is room.
 
-    Invariants: ``_in_flight`` is in the order of the ids; from the first of them on, no more than
-    ``WRITES_PER_CLIENT`` batches were made, answered ones included.  Knows no clock, no connection
-    and no future: ``token`` is whatever its driver wants back with the answer.
+    Invariants: ``_in_flight`` is ordered by id, and at most ``WRITES_PER_CLIENT`` batches have been
+    created starting with its first entry. Each command has an opaque tag that the owner uses to
+    deliver the response. This class performs no I/O.
     """
 
     __slots__ = ("_in_flight", "_made", "_next_id", "_waiting")
@@ -74,30 +75,30 @@ class WriteWindow(Generic[_T]):
         self._made = 0
 
     def __len__(self) -> int:
-        """How many batches are unanswered."""
+        """Return the number of unacknowledged batches."""
         return len(self._in_flight)
 
     @property
     def in_flight(self) -> list[WriteBatch[_T]]:
-        """The batches that were sent and not answered, oldest first."""
+        """The unacknowledged batches, oldest first."""
         return list(self._in_flight.values())
 
     @property
     def tags(self) -> list[_T]:
-        """The tokens of all commands without an answer, sent or not."""
+        """The tags of all unacknowledged commands, both sent and queued."""
         sent = [tag for batch in self._in_flight.values() for tag in batch.tags]
         return sent + [tag for _, tag in self._waiting]
 
     def put(self, command: bytes, tag: _T) -> None:
-        """Add a command, which is encoded already."""
+        """Queue an encoded command."""
         self._waiting.append((command, tag))
 
     def find(self, batch_id: int) -> WriteBatch[_T] | None:
-        """The batch with that id, if it is unanswered."""
+        """Return the unacknowledged batch with this id, or None."""
         return self._in_flight.get(batch_id)
 
     def take(self) -> list[WriteBatch[_T]]:
-        """Make batches of what waits, as few and as many as the limits allow: send them now."""
+        """Pack queued commands into batches, as far as the window allows, and return them."""
         taken: list[WriteBatch[_T]] = []
         waiting, at = self._waiting, 0
         while at < len(waiting) and self._has_room():
@@ -113,11 +114,11 @@ class WriteWindow(Generic[_T]):
         return taken
 
     def completed(self, batch: WriteBatch[_T]) -> None:
-        """Drop a batch: it needs no repetition."""
+        """Remove a batch that no longer needs to be retried."""
         del self._in_flight[batch.id]
 
     def forget(self, is_wanted: Callable[[_T], bool]) -> None:
-        """Drop the commands that nobody waits for any more."""
+        """Drop the queued commands and whole batches that no caller is waiting for."""
         self._waiting = [each for each in self._waiting if is_wanted(each[1])]
         for batch in self.in_flight:
             if not any(map(is_wanted, batch.tags)):
@@ -142,7 +143,7 @@ def _end_of_batch(waiting: list[tuple[bytes, _T]], start: int) -> int:
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):
-    """What became of one command."""
+    """The outcome of one command, and the revision of its write."""
 
     revision: Revision
     outcome: Outcome
@@ -152,11 +153,11 @@ _Batch: TypeAlias = "WriteBatch[asyncio.Future[Written]]"
 
 
 class WriteSender:
-    """The writes of one client, over whatever connections."""
+    """Sends the writes of one client, across reconnects."""
 
     def __init__(self, channel: Channel) -> None:
         self.on_unattached: Callable[[], None] = _nothing
-        """Called when a write names a session that is not attached to the connection."""
+        """A callback for writes that fail because their session is not attached."""
         self.retry = Retry(self._resend_refused, channel.leave)
         self._channel = channel
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
@@ -164,20 +165,20 @@ class WriteSender:
         self._is_open = False
         self._is_flush_due = False
         self._refused: dict[int, _Batch] = {}
-        """To be sent again in a while."""
+        """The batches that failed temporarily and are waiting for a retry."""
         self._loop = asyncio.get_running_loop()
 
-    # What others want
+    # Submitting commands
 
     def enqueue(self, command: ClientCommand) -> "asyncio.Future[Written]":
-        """Send a command, together with all others of this turn of the loop."""
+        """Queue a command for the next batch, and return a future for its outcome."""
         future: asyncio.Future[Written] = self._loop.create_future()
         self._window.put(wire.encode(command), future)
         self._flush_soon()
         return future
 
     async def write(self, command: ClientCommand, timeout_s: float) -> Written:
-        """Send a command and wait for its outcome; after ``TimedOut`` it may still take effect."""
+        """Send a command and return its outcome. After ``TimedOut``, it may still be applied."""
         deadline = self._loop.time() + timeout_s
         try:
             async with asyncio.timeout_at(deadline):
@@ -187,33 +188,35 @@ class WriteSender:
         future = self.enqueue(command)
         try:
             async with asyncio.timeout_at(deadline):
-                # Shielded, because ``forget`` drops writes whose future is cancelled, and the
-                # error below needs to know what happened to this one.
+                # Shield the future, because ``forget`` drops canceled writes, and the error below
+                # depends on the state of this write.
                 return await asyncio.shield(future)
         except TimeoutError:
             raise self._why_not(future, timeout_s) from None
         finally:
             if future.cancel():
                 self._window.forget(_is_pending)
-                self._flush_soon()  # there may be room now
+                self._flush_soon()  # The window may have room now.
 
     def close(self) -> None:
-        """Send nothing more, and fail the commands that still wait."""
+        """Stop sending, and fail all pending commands."""
         self.disconnected()
         for future in self._window.tags:
             if not future.done():
-                future.set_exception(Unavailable("this client was closed before it was answered"))
+                future.set_exception(
+                    Unavailable("The client was closed before the registry responded.")
+                )
 
-    # Connections come and go
+    # Connection events
 
     def connected(self, connection: Connection) -> None:
-        """Use this connection from now on, after ``open``."""
+        """Switch to a new connection. Sending resumes when ``open`` is called."""
         self.disconnected()
         self._connection = connection
         connection.on_written = self._take
 
     def open(self) -> None:
-        """Send what has no answer yet, and then what is new: the connection can take writes."""
+        """Resend the unacknowledged batches, and then start sending new commands."""
         if self._is_open or self._connection is None:
             return
         self._is_open = True
@@ -223,7 +226,7 @@ class WriteSender:
         self._flush()
 
     def disconnected(self) -> None:
-        """Note that whatever was under way may have been carried out."""
+        """Stop sending, and mark the batches in flight as possibly applied."""
         self._shut()
         self._connection = None
 
@@ -234,7 +237,7 @@ class WriteSender:
         self._refused.clear()
         self.retry.cancel()
 
-    # Out
+    # Sending
 
     def _flush_soon(self) -> None:
         if self._is_open and not self._is_flush_due:
@@ -251,19 +254,17 @@ class WriteSender:
         assert self._connection is not None
         self._connection.send_write(batch.id, batch.body)
 
-    # In
+    # Receiving
 
     def _take(self, connection: Connection, kind: int, batch_id: int, body: bytes) -> None:
-        """Take an answer to a write."""
+        """Handle the response to a write."""
         batch = self._window.find(batch_id)
         if batch is None:
-            return  # it had its answer before, or nobody waits for it
+            return  # The batch was already acknowledged or abandoned.
         if kind == wire.OUTCOMES:
             self.retry.succeeded()
             self._settle(batch, wire.decode_outcomes(body))
-        elif (
-            connection is self._connection
-        ):  # an earlier connection says nothing about this attempt
+        elif connection is self._connection:  # Ignore errors from earlier connections.
             self._failed(batch, error_of(wire.decode_fault(body)))
 
     def _settle(self, batch: _Batch, outcomes: wire.Outcomes) -> None:
@@ -271,7 +272,8 @@ class WriteSender:
         self._channel.saw(outcomes.revision)
         if len(batch.tags) != len(outcomes.outcomes):
             error = ProtocolViolation(
-                f"{len(outcomes.outcomes)} outcomes for a write of {len(batch.tags)} commands"
+                f"The registry returned {len(outcomes.outcomes)} outcomes for a write of "
+                f"{len(batch.tags)} commands."
             )
             for future in batch.tags:
                 if not future.done():
@@ -283,7 +285,7 @@ class WriteSender:
 
     def _failed(self, batch: _Batch, error: WaypostError) -> None:
         if isinstance(error, Invalid) and error.field == "session":
-            self._shut()  # until it is attached
+            self._shut()  # Pause until the session is attached.
             self.on_unattached()
         elif not error.retryable:
             self._done(batch)
@@ -300,7 +302,7 @@ class WriteSender:
         self._refused.pop(batch.id, None)
         self._flush_soon()
 
-    # Again
+    # Retries
 
     def _resend_refused(self) -> None:
         refused, self._refused = self._refused, {}
@@ -315,15 +317,15 @@ class WriteSender:
         is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
         error = self.retry.error
         if error is None:
-            message = f"no answer within {timeout_s:g} s"
+            message = f"The registry did not respond within {timeout_s:g} s."
         else:
-            message = f"{error} (tried {self.retry.failures} times in {timeout_s:g} s)"
+            message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
         if isinstance(error, Overloaded) and is_undone:
             return Overloaded(message, retry_after=error.retry_after)
         if is_undone:
             return (type(error) if isinstance(error, Unavailable) else Unavailable)(message)
         return TimedOut(
-            f"{message}; it may still be carried out: ask for the state before saying it again"
+            f"{message} The write may still be applied, so check the current state before retrying."
         )
 
 

@@ -1,11 +1,10 @@
-"""Chooses an instance of a service for each call, and learns from the result of the call.
+"""Client-side load balancing, which picks an instance for each call and learns from the outcome.
 
-Read ``endpoint`` first (an instance as this consumer sees it), then ``policy`` (what every policy
-must do), the four policies, ``latency`` (how fast each instance seems to be), ``outliers``,
-``shares`` and ``pool``.  The pool combines all of them, and is all that a client needs.
-``load_weights`` is the registry's part.
+``Pool`` is the entry point. It tracks each instance as an ``Endpoint``, and combines one of four
+policies with latency estimates (``latency``), outlier ejection (``outliers``) and traffic shares
+(``shares``). ``load_weights`` runs in the registry.
 
-This package is pure: the pool gets its clock and its random numbers, so simulations run the same
+The package performs no I/O. Its clock and random numbers are injected, so simulations run the same
 code.
 
 Only the names in ``__all__`` are public. The submodules are internal.

@@ -1,18 +1,47 @@
-"""An instance as one consumer sees it: its record, its open calls and its estimated speed.
+"""A consumer's statistics about one instance.
 
-``in_flight`` is the number of calls that have started and neither finished nor been abandoned.
-``cost`` is positive.  An endpoint lives as long as its instance is registered with the same
-incarnation.  It keeps what it has learned when the health, weight or address changes, but a new
-process with the same id starts afresh.
+An endpoint exists for as long as its instance is registered with the same incarnation. Its
+statistics survive changes of health, weight and address, but not a takeover by a new process.
 
-Endpoints are compared by identity, and only the pool that created one and its owner change it.
+Endpoints are compared by identity. Only the pool that created an endpoint, and the owner of that
+pool, may modify it.
 """
 
 from waypost.model import Instance, InstanceId, Record
 
 
 class Endpoint:
-    """A registered instance, and what this consumer has learned about it."""
+    """A registered instance, together with one consumer's statistics about it.
+
+    A ``Pool`` creates and updates endpoints. Treat the attributes as read-only. Times are on the
+    pool's clock unless noted otherwise.
+
+    Attributes:
+        id: The instance id.
+        record: The latest record from the registry.
+        in_flight: The number of calls that have started but not ended.
+        failed_at_ns: The time of the first failure since the last success, or None.
+        is_out: Whether two consecutive calls have failed.
+        waited_ns: The total duration of abandoned calls since the last success or failure.
+        sampled_at_ns: The end of the latest call, on the decay clock of ``Latency``, or None.
+        cost: A positive latency score, which is only meaningful relative to other costs in the same
+            pool.
+        share: The fraction of its normal traffic that the instance receives, from 0 to 1.
+        why: The reason why the share is reduced, or "".
+        load_weight: The weight that the registry derived from load reports, where 1 is normal.
+        joined_ns: The start of the current or upcoming slow start, or None if there is none.
+        known_until_s: The time until which fast, successful calls need not be measured.
+        failures: The number of consecutive failures.
+        failure_rate: The moving average of the fraction of calls that fail.
+        responses: The number of responses in the current latency sample.
+        log_sum: The sum of the logarithms of the response times in the current sample.
+        last_ns: The latest response time.
+        typical_ns: The geometric mean response time of the last complete sample.
+        is_slow: Whether the last complete sample was much slower than those of other instances.
+        ejected_ns: The duration of the latest ejection, or 0.
+        returns_ns: The time at which the latest ejection ends.
+        why_ejected: The reason for the latest ejection.
+    """
 
     __slots__ = (
         "cost",
@@ -45,26 +74,16 @@ class Endpoint:
         self.record = record
         self.in_flight = 0
         self.failed_at_ns: int | None = None
-        """When it failed a call; None if it has answered one since."""
         self.is_out = False
-        """Whether it has failed twice in a row."""
         self.waited_ns = 0
-        """How long callers have waited in vain since it last answered or failed."""
         self.sampled_at_ns: int | None = None
-        """When its latest call ended, in the time of ``Latency``; None if none has."""
         self.cost = 1.0
-        """How slow it is, in the unit of ``Latency``: only to be compared with other costs."""
         self.share = 1.0
-        """How much it gets of the calls that its policy would give it, from 0 to 1."""
         self.why = ""
-        """Why that is not all."""
         self.load_weight = 1.0
-        """What the registry has made of its load; 1 is usual."""
         self.joined_ns: int | None = None
-        """When its slow start began, or will after an ejection; None once that is over."""
         self.known_until_s = 0.0
-        """See ``pool.KNOWN_S``."""
-        # The rest belongs to ``outliers``.
+        # The ``outliers`` module maintains the remaining fields.
         self.failures = self.responses = self.last_ns = 0
         self.failure_rate = self.log_sum = self.typical_ns = 0.0
         self.is_slow = False
@@ -73,7 +92,7 @@ class Endpoint:
 
     @property
     def instance(self) -> Instance:
-        """The instance as its provider declares it: host, port, zone, tags and so on."""
+        """The instance as registered by its provider, including its host and port."""
         return self.record.instance
 
     def __repr__(self) -> str:

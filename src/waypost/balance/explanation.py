@@ -1,4 +1,4 @@
-"""What a pool knew when it picked an instance, as values for people and for tests."""
+"""Snapshots of a pool's state at the time of a pick, for diagnostics and tests."""
 
 import msgspec
 
@@ -6,40 +6,54 @@ from waypost.model import InstanceId
 
 
 class Candidate(msgspec.Struct, frozen=True, gc=False):
-    """One registered instance."""
+    """The state of one instance at the time of a pick.
+
+    Attributes:
+        id: The instance id.
+        address: The address of the instance, as ``host:port``.
+        share: The fraction of its normal traffic that the instance receives, or 0 if it is
+            excluded.
+        why: The reason why the instance is excluded or receives less traffic, or "".
+        in_flight: The number of this consumer's calls in progress on the instance.
+        slowness: The estimated response time relative to the pool's average.
+        load_weight: The weight that the registry derived from load reports, where 1 is normal.
+    """
 
     id: InstanceId
     address: str
     share: float
-    """How much it gets of what its policy would give it; 0 if it is left out."""
     why: str
-    """Why it is left out, or gets less; empty otherwise."""
     in_flight: int
     slowness: float
-    """Its estimated response time, where 1 is usual."""
     load_weight: float
-    """What the registry has made of its load, where 1 is usual."""
 
 
 class Choice(msgspec.Struct, frozen=True, gc=False):
-    """One pick."""
+    """The explanation of one pick. ``str(choice)`` formats it as one line.
+
+    Attributes:
+        policy: The name of the load-balancing policy.
+        chosen: The instance that was picked, or None if none was available.
+        compared: The instances that the "least_response_time" policy sampled and compared. It is
+            empty for other policies.
+        candidates: All registered instances, including excluded ones.
+        usual_ms: The pool's average response time, which corresponds to a slowness of 1.
+    """
 
     policy: str
     chosen: Candidate | None
     compared: tuple[Candidate, ...]
-    """Those that the policy drew, if it compares any."""
     candidates: tuple[Candidate, ...]
     usual_ms: float = 0.0
-    """The response time that a slowness of 1 stands for."""
 
     def __str__(self) -> str:
         chosen = "none" if self.chosen is None else f"{self.chosen.id} at {self.chosen.address}"
-        parts = [f"{chosen}, of {len(self.candidates)} by {self.policy}"]
+        parts = [f"{self.policy} picked {chosen} out of {len(self.candidates)}"]
         parts += [
-            f"drew {each.id} ({each.in_flight} open, slowness {each.slowness:.2f}, load weight "
-            f"{each.load_weight:.2f})"
+            f"compared {each.id} ({each.in_flight} in flight, slowness {each.slowness:.2f}, load "
+            f"weight {each.load_weight:.2f})"
             for each in self.compared
         ]
         limited = [each for each in self.candidates if each.why]
-        parts += [f"{each.id} gets {each.share:.0%}: {each.why}" for each in limited[:10]]
+        parts += [f"{each.id} gets {each.share:.0%} ({each.why})" for each in limited[:10]]
         return "; ".join(parts)

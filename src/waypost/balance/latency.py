@@ -1,31 +1,29 @@
-"""Estimates how slow each instance is, compared with the usual response time of its pool.
+"""Estimates each instance's response time relative to the average of its pool.
 
-An answer is compared with the usual response time at that moment, an average over the whole pool.
-So what affects everybody, such as a cold start or a slow database, makes no instance look worse
-than another.  Each instance has an average of these ratios that forgets half of the past within 6.9
-s.  Old observations fade, so a slow instance is tried again later.
+Each response time is divided by the pool's current average, so a pool-wide slowdown, such as a slow
+database, penalizes no instance. Each instance keeps a moving average of these ratios with a
+half-life of 6.9 s. Because old samples decay, a slow instance is eventually tried again.
 
-No single call decides, because many instances are slow once: at their first request, which teaches
-nothing at all, or during a garbage collection.  An answer counts as at most ``SLOWEST`` times the
-usual time.  A failure counts the same, because an instance that fails fast must not look fast.  But
-a second failure in a row counts as ``PENALTY``, and at once: the instance is out.  It is tried
-again after about half a minute, or, if all had failed, when another one answers again.  Two calls
-that were open at the same time are not two failures in a row, because one hiccup may have ended
-both.
+No single call is decisive, because many instances are slow once. An instance's first response is
+ignored, and later responses count as at most ``SLOWEST`` times the average. A failure also counts
+as ``SLOWEST``, so that failing fast does not look fast. A second consecutive failure immediately
+sets the ratio to ``PENALTY``, which takes the instance out of use. It is tried again after about
+half a minute, or, if all instances failed together, as soon as one of them recovers. Overlapping
+calls do not count as consecutive failures, because one glitch may have caused both.
 
-If a caller gives up, an answer would have taken at least as long as it had waited.  Such calls
-count as a failure, whatever the deadline was, once callers have waited ``PATIENCE`` times the usual
-time without an answer.  Before that, they say nothing.
+An abandoned call only gives a lower bound for the response time. Abandoned calls count as a failure
+once their total duration without a response exceeds ``PATIENCE`` times the average, and are ignored
+before that.
 
-Fading costs nothing when averages are compared.  As all of them fade by the same factor, it is
-enough to compare ``cost = average * exp(t / TAU)`` with the ``t`` of their samples.  ``t`` starts
-at an origin that is moved before the exponential grows too large.  Time passes only with calls, by
-at most ``SILENCE_NS_MAX`` from one to the next.  So a night without calls makes no instance look
-faster, and a consumer with few calls does not spend most of them on an instance that hangs.
+All averages decay by the same factor, so they never need to be updated for a comparison. It is
+enough to compare ``cost = average * exp(t / TAU)``, where ``t`` is the time of the last sample.
+``t`` is measured from an origin that moves before the exponential overflows. It advances by at most
+``SILENCE_NS_MAX`` between calls. An idle night therefore makes no instance look faster, and a
+low-traffic consumer does not waste most of its calls on a hung instance.
 
-Sources: the EWMA balancers of Finagle and linkerd (10 s, and a penalty for failures); Cormode,
-Shkapenyuk, Srivastava, Xu: Forward Decay (ICDE 2009).  The comparison with the usual response time
-is our own.
+Sources: the EWMA balancers of Finagle and Linkerd (the 10 s time constant and the failure penalty),
+and Cormode, Shkapenyuk, Srivastava and Xu, Forward Decay (ICDE 2009). Normalizing by the pool's
+average is specific to Waypost.
 """
 
 from collections.abc import Callable
@@ -34,26 +32,33 @@ from math import exp
 from waypost.balance.endpoint import Endpoint
 
 TAU_NS = 10_000_000_000
-"""The time constant with which the past is forgotten."""
+"""The time constant of the decay. Finagle and Linkerd also use 10 s."""
 ALIKE = 2.0
-"""Response times within this factor of each other do not show which instance is faster."""
+"""The factor within which two estimates count as equal, because smaller differences are noise."""
 PATIENCE = 2.0
-"""How many usual response times callers wait, all together, before the instance counts as late."""
+"""The total wait of abandoned calls, in average response times, that counts as a failure.
+
+Like ``ALIKE``, it treats anything within a factor of two as normal.
+"""
 SLOWEST = 8.0
+"""The cap on the ratio of one response, so that a single pause cannot dominate an estimate."""
 PENALTY = 50.0
+"""The ratio after two consecutive failures. It decays to ``ALIKE`` in about half a minute."""
 USUAL_STEP = 1 / 8
-"""The weight of one answer in the usual response time.  TCP uses the same for round-trip times."""
+"""The weight of one response in the pool's average. TCP smooths round-trip times the same way."""
 SILENCE_NS_MAX = 1_000_000_000
+"""The most that the decay clock advances between calls, so that idle time preserves estimates."""
 ORIGIN_AGE_MAX_NS = 300 * TAU_NS
-"""exp(300) is 1e130, far from the limit of a float even after multiplications."""
+"""The age at which the origin moves. exp(300) is about 1e130, which is far from overflowing."""
 COST_MIN = 1e-300
-"""For an instance without calls for hours, so that its open calls still make a difference."""
+"""The lowest cost. It prevents an underflow to 0, which would hide an instance's calls in flight.
+"""
 
 
 class Latency:
-    """The estimates of one pool.
+    """The latency estimates of one pool.
 
-    The costs of its endpoints have the same unit, which belongs to ``_origin_ns``.
+    All endpoint costs share one scale, which depends on ``_origin_ns``.
     """
 
     __slots__ = (
@@ -72,17 +77,17 @@ class Latency:
         self._endpoints: tuple[Endpoint, ...] = ()
         self.last_contact_ns = self._last_response_ns = clock()
         self._now_ns = 0
-        """The time for fading: that of the clock, without long silences."""
+        """The decay clock, which follows the real clock but skips long idle periods."""
         self._origin_ns = 0
         self._responses = 0
         self.usual_ns = 0.0
-        """The usual response time; 0 before the first answer."""
+        """The pool's average response time, or 0 before the first response."""
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Compare these from now on.  New and returning ones start with the usual response time.
+        """Set the endpoints to track. New and returning endpoints start at the pool's average.
 
-        Otherwise an instance that comes back after a health problem would have an average that has
-        faded to nothing, and would attract every call for which it is drawn.
+        Otherwise, an instance that recovers from an outage would have a cost that has decayed to
+        almost zero, and would win every comparison.
         """
         before = set(self._endpoints)
         for endpoint in endpoints:
@@ -93,11 +98,11 @@ class Latency:
         self._endpoints = endpoints
 
     def observe(self, endpoint: Endpoint, elapsed_ns: int, ok: bool | None) -> bool:
-        """Learn from a call, and tell whether it says anything.
+        """Update the estimates with a finished call. Return False if the call was ignored.
 
-        ``ok`` is None if its caller has given up.
+        ``ok`` is None if the caller abandoned the call.
         """
-        assert elapsed_ns >= 0, "a call cannot finish before it starts"
+        assert elapsed_ns >= 0, "The duration of a call must not be negative."
         if ok is None:
             endpoint.waited_ns += elapsed_ns
             if endpoint.waited_ns <= PATIENCE * self.usual_ns:
@@ -122,7 +127,7 @@ class Latency:
         return True
 
     def _trust(self, endpoint: Endpoint) -> None:
-        """Note an answer, and give another chance to the instances that failed together with it."""
+        """Record a success, and reset the instances that failed during the same outage."""
         if endpoint.is_out:
             self._forget(endpoint)
             for one in self._endpoints:
@@ -133,23 +138,23 @@ class Latency:
         endpoint.waited_ns = 0
 
     def _forget(self, endpoint: Endpoint) -> None:
-        """Assume the usual response time."""
+        """Reset an endpoint's estimate to the pool's average."""
         endpoint.cost = self.unit()
         endpoint.sampled_at_ns = None
         endpoint.is_out = False
 
     def _ratio(self, elapsed_ns: int) -> float:
-        """Compare an answer with the usual response time, and update that."""
+        """Return a response time relative to the pool's average, and update the average."""
         usual_ns = self.usual_ns or max(elapsed_ns, 1)
         ratio = min(elapsed_ns / usual_ns, SLOWEST)
-        # The very first answer is often slow, so the second one replaces it.
+        # The first response is often slow, so the second response replaces it entirely.
         step = max(1 / max(self._responses, 1), USUAL_STEP)
         self._responses += 1
         self.usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)
         return ratio
 
     def _has_failed_before(self, endpoint: Endpoint, elapsed_ns: int) -> bool:
-        """Whether it had failed before this call began, and has not answered since."""
+        """Return True if the endpoint failed before this call began and has not succeeded since."""
         failed_at_ns = endpoint.failed_at_ns
         return failed_at_ns is not None and self.last_contact_ns - elapsed_ns >= failed_at_ns
 
@@ -161,7 +166,7 @@ class Latency:
             self._move_origin()
 
     def unit(self) -> float:
-        """The cost of an instance that is as fast as usual."""
+        """Return the current cost of an instance with an average response time."""
         return exp((self._now_ns - self._origin_ns) / TAU_NS)
 
     def _move_origin(self) -> None:

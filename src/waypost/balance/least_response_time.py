@@ -1,25 +1,23 @@
-"""Least response time: draws two instances at random and picks the one that should answer sooner.
+"""The least-response-time policy, which picks the faster of two random instances.
 
-The expected response time is the estimate for one call, times the number of open calls and the new
-one: ``estimate * (in_flight + 1)``.  Estimates are never exact.  If two are similar, the instance
-with fewer open calls is picked; otherwise one of two equal replicas would get all calls for as long
-as the other one was last seen a little slower.
+The expected response time is ``estimate * (in_flight + 1)``. If the two estimates are similar, the
+instance with fewer calls in flight wins. Otherwise, measurement noise could send all calls to one
+of two identical replicas.
 
-The worse of the two is never picked, so no instance gets more than twice its fair share, however
-good it looks.  That is why there are two draws, and not a search for the best of all.  All
-consumers would go to the best one at once, and an instance that fails within a millisecond looks
-like the best.
+Sampling two instances limits each instance to twice its fair share. Always choosing the best
+instance would make all consumers rush to it, and an instance that fails within a millisecond can
+look like the best.
 
-The two are always different.  If they could be the same, the busier of two instances would be
-picked in a quarter of all cases.  In a tie, the first one is picked, which is random as well.
+The two samples are distinct, or else the busier of two instances would be picked a quarter of the
+time. A tie goes to the first sample, which is random too.
 
-All that holds while instances are drawn equally often.  If their shares differ, or the weights that
-the registry makes of their load, they are drawn by those, and the two may be the same.  Registered
-weights have no effect, except that 0 drains an instance.
+These properties assume uniform sampling. If traffic shares or load weights differ, sampling is
+weighted by them, and the two samples may be the same instance. Registered weights have no effect,
+except that 0 drains an instance.
 
 Sources: Mitzenmacher, The Power of Two Choices in Randomized Load Balancing (IEEE TPDS 12, 2001)
-and How Useful Is Old Information? (IEEE TPDS 11, 2000).  The measure of load is that of the peak
-EWMA balancers of Finagle and linkerd.
+and How Useful Is Old Information? (IEEE TPDS 11, 2000). The load metric comes from the peak EWMA
+balancers of Finagle and Linkerd.
 """
 
 from collections.abc import Sequence
@@ -32,7 +30,7 @@ from waypost.balance.shares import lottery
 
 
 class LeastResponseTime:
-    """Picks the better one of two random instances."""
+    """Picks the better of two random instances."""
 
     __slots__ = ("_endpoints", "_random", "compared")
 
@@ -40,20 +38,20 @@ class LeastResponseTime:
         self._random = random
         self._endpoints: Sequence[Endpoint] = ()
         self.compared: tuple[Endpoint, ...] = ()
-        """The two of the latest pick."""
+        """The two endpoints that the latest pick compared."""
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Pick from these from now on."""
+        """Set the endpoints to pick from."""
         weights = [endpoint.share * endpoint.load_weight for endpoint in endpoints]
         is_even = min(weights) == max(weights)
         self._endpoints = endpoints if is_even else lottery(endpoints, weights, self._random())
 
     def choose(self, endpoints: Sequence[Endpoint] = ()) -> Endpoint:
-        """Pick the better one of two of these, or of all; a single one competes with itself."""
+        """Pick the better of two samples from ``endpoints``, which defaults to all endpoints."""
         endpoints = endpoints or self._endpoints
         n = len(endpoints)
-        # One of the n * (n - 1) ordered pairs: the second one is 1 to n - 1 places before the
-        # first, cyclically.
+        # Draw one of the n * (n - 1) ordered pairs with a single random number. The second endpoint
+        # is 1 to n - 1 positions before the first, wrapping around.
         pair = floor(self._random() * (n * (n - 1)))
         i = pair % n
         a = endpoints[i]

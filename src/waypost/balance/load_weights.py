@@ -1,14 +1,14 @@
-"""Turns what the instances of a service report of their load into weights for all consumers.
+"""Converts the load reports of a service's instances into weights for all consumers.
 
-One consumer of a hundred sees too few answers to know which instance is slow.  The instance sees
-all of them.  By Little's law, the time for which its requests were open, over the number that it
-answered, is its response time.  That average finds an instance that stays slow, and the number of
-requests that are open now finds one that has just begun to be.
+With many consumers, each sees too few responses to identify a slow instance, but the instance
+itself sees all of its requests. By Little's law, its response time is the total time that requests
+were open divided by the number completed. This average detects a persistently slow instance, and
+the current number of open requests detects a sudden slowdown.
 
-An instance that is worse than usual gets much less, and a better one no more.  If consumers
-preferred the best, all of them would take the same one (Mitzenmacher, How Useful Is Old
-Information?, 2000).  Each instance is assumed to have given one usual answer, too, so one that gets
-no calls soon looks usual again.  The exponents were chosen in ``benchmarks/balancing``.
+A worse-than-typical instance gets a much lower weight, but a better instance gets no bonus. If
+consumers preferred the best instance, they would all rush to it (Mitzenmacher, How Useful Is Old
+Information?, 2000). Each instance is also credited with one typical response, so an instance
+without traffic soon returns to the normal weight.
 """
 
 from bisect import bisect_left
@@ -19,19 +19,25 @@ from typing import Final
 from waypost.model import InstanceId, LoadReport
 
 REPORT_S: Final = 0.05
-"""The shortest round: how often busy providers report, and consumers are told."""
+"""The shortest interval between load reports and weight updates. Stale weights cause herding."""
 LIGHTEST: Final = 0.003
+"""The lowest weight. It is above 0 so that a slow instance gets enough calls to show recovery."""
 _DECAY: Final = 0.95
-"""How much of the past is kept in each round."""
+"""The fraction of the totals that is retained each round, so that they cover about 20 rounds."""
 _SPEED_EXPONENT: Final = 8
+"""How sharply slow responses reduce a weight. It was tuned with ``benchmarks/balancing``."""
 _QUEUE_EXPONENT: Final = 1.5
+"""How sharply a long queue reduces a weight. It was tuned with ``benchmarks/balancing``."""
 _ALIKE_S: Final = 0.003
-"""Added to response times, so that a difference far below it does not count."""
+"""An offset added to response times, so that differences of a millisecond or so are ignored."""
 _FAILURE: Final = 8
-"""A failure counts like an answer that took so many usual times, or failing would look fast."""
+"""The number of typical response times charged for a failure, so that failing fast looks slow."""
 _ROUNDS_OPEN: Final = 4
+"""How many rounds a count of open requests stays valid, which bridges a few late reports."""
 _ROUNDS_SILENT: Final = 200
+"""The number of rounds without a report after which an instance's decayed totals are dropped."""
 _PROCESSES_MAX: Final = 256
+"""The number of processes tracked per instance. It bounds memory as workers are replaced."""
 
 
 class _Sums:
@@ -41,11 +47,11 @@ class _Sums:
         self.completed = self.failed = self.open_s = self.open = 0.0
         self.round = 0
         self.by_process: dict[int, tuple[int, float]] = {}
-        """The round of each one's last report, and its open requests."""
+        """The round of each process's last report, and its number of open requests."""
 
 
 class LoadWeights:
-    """The recent reports of one service."""
+    """Aggregates the recent load reports of one service."""
 
     def __init__(self) -> None:
         self._sums: dict[InstanceId, _Sums] = {}
@@ -65,7 +71,7 @@ class LoadWeights:
         sums.by_process[load.process] = self._round, load.open
 
     def take(self) -> dict[InstanceId, float]:
-        """End a round, and return the weights that are below the usual one, which is 1."""
+        """End the round, and return the weights that are clearly below the normal weight of 1."""
         now = self._round = self._round + 1
         self._sums = {name: s for name, s in self._sums.items() if now - s.round < _ROUNDS_SILENT}
         if not self._sums:
@@ -88,9 +94,10 @@ class LoadWeights:
 
 
 def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
-    """The median response time and the mean of open requests, over answers and not instances.
+    """Return the median response time and the mean number of open requests.
 
-    Otherwise slow instances would be the usual ones once they are half of all.
+    Both are weighted by completed requests. Otherwise, slow instances would define the norm once
+    they made up half of the service.
     """
     responding = sorted((s.open_s / s.completed, s.completed) for s in everybody if s.completed)
     if not responding:

@@ -1,9 +1,9 @@
-"""Finds the instances that fail or are slow beside their peers, so that the pool can eject them.
+"""Detects instances that fail more or respond more slowly than their peers.
 
-Every rule compares an instance with the median of the others.  What happens to all of them, such as
-a database that is down, ejects none.
+Every rule compares an instance with the median of the other instances, so a problem that affects
+them all, such as a database outage, ejects none.
 
-Source: Envoy's outlier detection, and gRFC A50.
+Sources: Envoy's outlier detection, and gRFC A50.
 """
 
 from collections.abc import Sequence
@@ -14,25 +14,38 @@ from typing import Final
 from waypost.balance.endpoint import Endpoint
 
 EJECTED_NS: Final = 20_000_000_000
-"""The first ejection.  Each further one takes twice as long."""
+"""The duration of a first ejection, close to Envoy's 30 s. It doubles with each repeat."""
 EJECTED_NS_MAX: Final = 300_000_000_000
+"""The longest ejection, which matches Envoy's default of 300 s."""
 _FORGIVEN_NS: Final = 30_000_000_000
+"""How long an instance must behave after returning for its ejection time to be reset.
+
+This is longer than the slow start, so the instance has to handle its full share of calls.
+"""
 _STEP: Final = 1 / 32
-"""The weight of one call in an instance's rate of failures."""
+"""The weight of one call in the failure rate, so that a few failures cannot cause an ejection."""
 _UNLIKELY: Final = 1e-4
+"""The probability below which a run of failures is not attributed to chance.
+
+It is small because the test runs after every failure.
+"""
 _FAILING: Final = 0.2
+"""The failure rate that an outlier must exceed, so that occasional errors are tolerated."""
 _TIMES_WORSE: Final = 5
+"""How many times worse than the median an outlier must be, which is well beyond normal variation.
+"""
 _SLOWER_NS: Final = 50_000_000
-"""An instance that is slower by less than this is no outlier, however fast the others are."""
+"""The minimum extra latency of an outlier, so that jitter in a very fast service is ignored."""
 RESPONSES_JUDGED: Final = 8
+"""The number of responses per latency sample, which is enough to smooth out one slow response."""
 
 
 def note_response(endpoint: Endpoint, elapsed_ns: int) -> bool:
-    """Count an answer; returns whether there are enough new ones to judge its speed."""
+    """Record a successful response. Return True if it completes a latency sample."""
     endpoint.failures, endpoint.last_ns = 0, elapsed_ns
     endpoint.failure_rate *= 1 - _STEP
     endpoint.responses += 1
-    endpoint.log_sum += log(elapsed_ns + 1)  # in a geometric mean, one slow answer counts little
+    endpoint.log_sum += log(elapsed_ns + 1)  # A geometric mean dampens single slow responses.
     if endpoint.responses < RESPONSES_JUDGED:
         return False
     endpoint.typical_ns = exp(endpoint.log_sum / RESPONSES_JUDGED)
@@ -46,22 +59,30 @@ def note_failure(endpoint: Endpoint) -> None:
 
 
 def why_failing(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
-    """Why an instance that has just failed is an outlier; empty if it is none."""
+    """Return the reason to eject an instance that has just failed, or "" if there is none."""
     others = [each for each in peers if each is not endpoint]
     if not others or median_low(each.failures for each in others):
         return ""
     usual = median_low(each.failure_rate for each in others)
-    # Two calls that were open together may have met one hiccup, which ``is_out`` rules out.
+    # One glitch can fail several overlapping calls. ``is_out`` proves that two calls were
+    # sequential.
     enough = 2 if endpoint.is_out or endpoint.ejected_ns else 5
     if endpoint.failures >= enough and usual**endpoint.failures < _UNLIKELY:
         return f"it failed {endpoint.failures} calls in a row"
     if endpoint.failure_rate > max(_FAILING, _TIMES_WORSE * usual):
-        return f"it fails {endpoint.failure_rate:.0%} of its calls, and the others {usual:.0%}"
+        return (
+            f"it fails {endpoint.failure_rate:.0%} of its calls, compared with {usual:.0%} "
+            "for other instances"
+        )
     return ""
 
 
 def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
-    """The same for its speed.  It must be slow twice, so that the others had time to follow."""
+    """Return the reason to eject an instance for slowness, or "" if there is none.
+
+    Two consecutive samples must be slow, so that a pool-wide slowdown has time to show in the
+    peers.
+    """
     own_ns, was_slow = endpoint.typical_ns, endpoint.is_slow
     endpoint.is_slow = False
     if own_ns < _SLOWER_NS:
@@ -70,22 +91,25 @@ def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
     usual_ns = median_low(others or [own_ns])
     endpoint.is_slow = own_ns > max(_TIMES_WORSE * usual_ns, usual_ns + _SLOWER_NS)
     if was_slow and endpoint.is_slow:
-        return f"it answers in {own_ns / 1e6:.0f} ms, and the others in {usual_ns / 1e6:.0f} ms"
+        return (
+            f"it responds in {own_ns / 1e6:.0f} ms, compared with {usual_ns / 1e6:.0f} ms for "
+            "other instances"
+        )
     return ""
 
 
 def eject(endpoint: Endpoint, why: str, now_ns: int, jitter: float) -> None:
-    """``jitter`` is from 0 to 1, so that consumers do not all come back at the same moment."""
+    """Eject an instance. ``jitter``, from 0 to 1, keeps consumers from returning in lockstep."""
     if now_ns - endpoint.returns_ns > _FORGIVEN_NS:
         endpoint.ejected_ns = 0
     endpoint.ejected_ns = min(2 * endpoint.ejected_ns or EJECTED_NS, EJECTED_NS_MAX)
     endpoint.returns_ns = endpoint.joined_ns = now_ns + int(endpoint.ejected_ns * (1 + jitter / 4))
     endpoint.why_ejected = why
-    endpoint.failure_rate = 0.0  # or it would come back looking worse than its peers
+    endpoint.failure_rate = 0.0  # Otherwise it would return looking worse than its peers.
 
 
 def pardon(endpoints: Sequence[Endpoint], now_ns: int) -> None:
-    """End all ejections, because the instances that were left fail, too."""
+    """Cancel all ejections, because the remaining instances are failing too."""
     for endpoint in endpoints:
         if endpoint.returns_ns > now_ns:
             endpoint.ejected_ns, endpoint.returns_ns, endpoint.joined_ns = 0, 0, None

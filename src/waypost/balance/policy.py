@@ -1,7 +1,7 @@
-"""What every load-balancing policy does.
+"""The interface of load-balancing policies.
 
-A policy gets the pickable instances, at least one, and only decides between them.  The pool does
-the rest: it leaves out drained, unhealthy and suspect instances, and counts and times the calls.
+A policy only chooses among a non-empty set of pickable instances. The pool filters out drained,
+unhealthy and suspect instances, and tracks the calls.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,21 +10,20 @@ from typing import Protocol
 from waypost.balance.endpoint import Endpoint
 
 Rng = Callable[[], float]
-"""Returns a uniform random number in [0, 1), such as ``random.random``."""
+"""A function that returns a uniform random number in [0, 1), such as ``random.random``."""
 
 
 class Policy(Protocol):
-    """How one of several instances is picked.
+    """A strategy for picking one of several instances.
 
-    ``pick`` is performance-critical.  It reads a single attribute, which ``replace`` swaps in one
-    step.  So a pick sees the instances either from before a change or from after it, never a
-    mixture.
+    ``pick`` is performance-critical and takes no lock. It reads a single attribute that ``replace``
+    swaps atomically, so it sees either the old or the new instances, but never a mixture.
     """
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Pick from these from now on: at least one, in the order of their ids.
+        """Set the endpoints to pick from, which are non-empty and sorted by id.
 
-        Each has a ``share`` above 0, by which its chance is multiplied.
+        Each endpoint has a positive ``share``, which scales its probability of being picked.
         """
         ...
 
@@ -33,9 +32,9 @@ class Policy(Protocol):
         ...
 
     def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Pick one of these (at least one) for a retry, by the same preference.
+        """Pick an endpoint for a retry from a non-empty subset.
 
-        This does not advance the rotation.  Otherwise, if every call fails once and is retried, new
-        calls would reach only every other instance.
+        This must not advance the rotation. Otherwise, if every call failed once and was retried,
+        new calls would reach only every second instance.
         """
         ...

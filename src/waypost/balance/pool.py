@@ -1,15 +1,8 @@
-"""Picks an instance of one service for each call of a consumer.
+"""The pool, which picks an instance of one service for each call.
 
-``replace`` gets what the registry knows, and leaves out drained, unhealthy and suspect instances.
-So ``pick`` only has to choose one.  Each call is reported with ``start``, and then with either
-``finish`` or ``abandon``.  From these reports the pool ejects ``outliers``, and it looks at the
-time only then: ``shares`` that depend on it change with the end of a call.
-
-A pool belongs to one event loop or one thread.  In CPython with its global lock, ``pick`` may also
-run in any thread while another one runs ``replace``; it sees the instances from before or after
-that.  ``start``, ``finish`` and ``abandon`` read, change and write.  Several threads need a lock
-around them and around ``replace``, or one pool each.  Do not share a pool across a fork: the child
-would make the same picks as its parent, and count the parent's open calls as its own.
+``replace`` filters out drained, unhealthy and suspect instances ahead of time, so ``pick`` only has
+to choose. A pick never reads the clock. Time-dependent state, such as ejections and slow start, is
+updated when a call ends.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -31,32 +24,51 @@ from waypost.errors import Invalid, NoInstance, did_you_mean
 from waypost.model import InstanceId, Record, ServiceName, resolvable
 
 PolicyName = Literal["least_response_time", "random", "round_robin", "weighted"]
+"""The name of a load-balancing policy."""
 POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
     "least_response_time": LeastResponseTime,
     "random": Random,
     "round_robin": RoundRobin,
     "weighted": Weighted,
 }
+"""The factory of each load-balancing policy, by name."""
 DEFAULT_POLICY: PolicyName = "least_response_time"
+"""The policy that clients use unless another is specified."""
 
 WEIGHTS_LAST_NS = 30_000_000_000
-"""How long weights from the registry are used if no newer ones come."""
+"""How long load weights stay valid without an update, so that stale weights do not persist."""
 KNOWN_S = 0.03
-"""For so long after a fast answer, another fast one teaches nothing, and need only be counted."""
+"""How long after a fast response further fast responses may skip measurement.
+
+They would barely change the estimates, and skipping them makes calls cheaper.
+"""
 SCANNED_MAX = 64
+"""The largest pool that a retry scans in full. Larger pools are sampled to keep retries cheap."""
 SAMPLE_SIZE = 16
-"""How many instances a retry considers in a pool with more than ``SCANNED_MAX``."""
+"""The sample size for retries and outlier detection in large pools, which bounds their cost."""
 
 
 class Pool:
-    """The instances of a service that a consumer knows.
+    """A load balancer over the instances of one service.
 
-    ``endpoints`` are in the order of their ids.  An instance has the same ``Endpoint`` for as long
-    as it is registered with the same incarnation.
+    Pass the service's records to ``replace``. For each call, use ``pick`` and ``start``, followed
+    by either ``finish`` or ``abandon``. The pool learns from the outcomes, and ejects instances
+    that fail or are slow.
+
+    ``pick`` may run concurrently with ``replace``, and sees either the old or the new instances. If
+    several threads share a pool, ``replace``, ``start``, ``finish`` and ``abandon`` need a common
+    lock. Do not share a pool across a fork, because the child would repeat the parent's picks and
+    inherit its calls in flight.
+
+    Attributes:
+        endpoints: The pickable endpoints, sorted by id. An instance keeps the same ``Endpoint``
+            while it is registered with the same incarnation.
+        on_ejected: A callback that receives each endpoint when it is ejected.
+        pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
+            replaced whenever the pool changes.
     """
 
     pick_now: Callable[[], Endpoint]
-    """What ``pick`` calls.  It is replaced with each change, so it must not be kept."""
 
     def __init__(
         self,
@@ -68,11 +80,20 @@ class Pool:
         zone: str = "",
         panic: bool = False,
     ) -> None:
-        """Start without any instance.
+        """Create an empty pool.
 
-        ``clock`` is monotonic and counts nanoseconds; ``service`` is the name used in messages.
-        Instances in ``zone`` are preferred.  With ``panic``, critical instances are used, too, once
-        they are the majority.
+        Args:
+            policy: The load-balancing policy: "least_response_time", "random", "round_robin" or
+                "weighted".
+            random: A function that returns a uniform random number in [0, 1).
+            clock: A monotonic clock in nanoseconds, such as ``time.monotonic_ns``.
+            service: The service name to use in error messages.
+            zone: The zone to prefer, or "" for no preference.
+            panic: If True, also pick critical instances when more than half of the instances are
+                critical.
+
+        Raises:
+            Invalid: The policy is unknown.
         """
         validate_policy(policy)
         self._policy = POLICIES[policy](random)
@@ -81,7 +102,7 @@ class Pool:
         self._policy_name, self._zone, self._panics = policy, zone, panic
         self._clock = clock
         self._began_ns: int | None = None
-        """When the first call ended."""
+        """The time at which the first call ended."""
         self._due_ns = self._weights_end_ns = NEVER
         self._expected: list[Endpoint] = []
         self._preferred: tuple[Endpoint, ...] = ()
@@ -89,15 +110,19 @@ class Pool:
         self._latency = Latency(clock)
         self._known: dict[InstanceId, Endpoint] = {}
         self.endpoints: tuple[Endpoint, ...] = ()
-        """The pickable ones."""
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
 
     def replace(self, records: Iterable[Record]) -> None:
-        """Pick from these from now on: all instances that the registry knows."""
+        """Replace the instances of the pool, and keep the statistics of those that remain.
+
+        Args:
+            records: All records of the service, including unhealthy instances. The ids must be
+                unique.
+        """
         records = sorted(records, key=lambda record: record.instance.id)
         known = {record.instance.id: self._endpoint_of(record) for record in records}
-        assert len(known) == len(records), "two records of the same instance"
+        assert len(known) == len(records), "Instance ids must be unique within a pool."
         self._known = known
         self._expected = [each for each in known.values() if _should_serve(each.record)]
         before = set(self.endpoints)
@@ -106,7 +131,7 @@ class Pool:
         if self._panics and 2 * len(critical) > len(self._expected):
             self.endpoints = tuple(self._expected)
         now_ns = self._clock()
-        # To a consumer that has just begun, or that reports no calls, all instances are new.
+        # Skip slow start if this consumer is new or idle, because all instances are new to it.
         began_ns = NEVER if self._began_ns is None else self._began_ns
         if began_ns < now_ns - SLOW_START_NS < self._latency.last_contact_ns:
             for endpoint in set(self.endpoints) - before:
@@ -116,7 +141,11 @@ class Pool:
         self._share_out(now_ns)
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:
-        """Take the weights that the registry has made of the load; an instance without has 1."""
+        """Apply the load weights from the registry. They expire after 30 seconds.
+
+        Args:
+            weights: The weights by instance id. Instances that are not listed get a weight of 1.
+        """
         self._weights_end_ns = self._clock() + WEIGHTS_LAST_NS if weights else NEVER
         self._due_ns = min(self._due_ns, self._weights_end_ns)
         for endpoint in self._known.values():
@@ -136,13 +165,27 @@ class Pool:
         self.pick_now = self._policy.pick if self._preferred else self._refuse
 
     def pick(self) -> Endpoint:
-        """Pick the instance for a new call.  Raises ``NoInstance`` if there is none."""
+        """Pick the instance for a new call.
+
+        Returns:
+            The chosen endpoint.
+
+        Raises:
+            NoInstance: No instance is available. The message explains why.
+        """
         return self.pick_now()
 
     def pick_except(self, tried: Container[InstanceId]) -> Endpoint:
-        """Pick another instance for a retry: an ejected one only if no other is left.
+        """Pick an instance for a retry. Ejected instances are used only as a last resort.
 
-        Raises ``NoInstance`` if all have been tried.
+        Args:
+            tried: The ids of the instances that this call has already tried.
+
+        Returns:
+            An endpoint that has not been tried.
+
+        Raises:
+            NoInstance: No untried instance is available.
         """
         now_ns = self._clock()
         not_ejected = (each for each in self.endpoints if each.returns_ns <= now_ns)
@@ -152,25 +195,44 @@ class Pool:
         if not self.endpoints:
             self._refuse()
         raise NoInstance(
-            f"each of the {len(self.endpoints)} instances of {self._service} that may be picked "
-            "has been tried in this call: report its last failure, or call again later"
+            f"This call has already tried all {len(self.endpoints)} available instances of "
+            f"{self._service}. Report the last failure, or try again later."
         )
 
     def start(self, endpoint: Endpoint) -> None:
-        """Count a call as open."""
+        """Record the start of a call, which must later end with ``finish`` or ``abandon``.
+
+        Args:
+            endpoint: The endpoint that receives the call.
+        """
         endpoint.in_flight += 1
 
     def finish(self, endpoint: Endpoint, elapsed_ns: int, ok: bool) -> None:
-        """End a call, and learn how long it took and whether the instance failed."""
+        """Record the outcome of a call.
+
+        Args:
+            endpoint: The endpoint that was passed to ``start``.
+            elapsed_ns: The duration of the call, in nanoseconds.
+            ok: True if the call succeeded, and False if the instance failed.
+        """
         self._end(endpoint, elapsed_ns, ok)
 
     def abandon(self, endpoint: Endpoint, elapsed_ns: int = 0) -> None:
-        """End a call whose caller has given up after waiting in vain."""
+        """Record that the caller stopped waiting for a call.
+
+        Abandoned calls count as a failure once they add up to much more than the average response
+        time.
+
+        Args:
+            endpoint: The endpoint that was passed to ``start``.
+            elapsed_ns: How long the caller waited, in nanoseconds. Pass 0 to end the call without
+                penalizing the instance.
+        """
         self._end(endpoint, elapsed_ns, None)
 
     def _end(self, endpoint: Endpoint, elapsed_ns: int, ok: bool | None) -> None:
         endpoint.in_flight -= 1
-        assert endpoint.in_flight >= 0, "a call was finished twice, or never started"
+        assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
         if not self._latency.observe(endpoint, elapsed_ns, ok):
             return
         now_ns, why = self._latency.last_contact_ns, ""
@@ -198,11 +260,25 @@ class Pool:
         return have_failed and any(each.returns_ns > now_ns for each in self.endpoints)
 
     def find(self, instance_id: InstanceId) -> Endpoint | None:
-        """Return a registered instance, pickable or not."""
+        """Look up an instance, whether or not it can be picked.
+
+        Args:
+            instance_id: The instance id.
+
+        Returns:
+            The endpoint, or None if the instance is not in the pool.
+        """
         return self._known.get(instance_id)
 
     def explain(self, chosen: Endpoint | None) -> Choice:
-        """Say what the pick that has just been made was made of, or why it has found nothing."""
+        """Explain the most recent pick.
+
+        Args:
+            chosen: The endpoint that was picked, or None if the pick failed.
+
+        Returns:
+            The state of every instance, and the instances that the policy compared.
+        """
         pickable, unit = set(self.endpoints), self._latency.unit()
 
         def candidate(each: Endpoint) -> Candidate:
@@ -214,7 +290,7 @@ class Pool:
             )
 
         compared = self._policy.compared if isinstance(self._policy, LeastResponseTime) else ()
-        if chosen not in compared:  # another thread has picked since
+        if chosen not in compared:  # Another thread has picked in the meantime.
             compared = ()
         sampled, known = (
             map(candidate, dict.fromkeys(compared)),
@@ -229,11 +305,11 @@ class Pool:
         )
 
     def _peers(self) -> Sequence[Endpoint]:
-        """Enough instances to tell what is usual, from all over the list."""
+        """Return an evenly spaced sample of the endpoints, as a baseline for outlier detection."""
         return self.endpoints[:: len(self.endpoints) // SAMPLE_SIZE + 1]
 
     def _some(self) -> Sequence[Endpoint]:
-        """Return enough endpoints to choose from for a retry: all, or a sample of many."""
+        """Return the candidates for a retry, which are a random sample in a large pool."""
         endpoints = self._preferred
         n = len(endpoints)
         if n <= SCANNED_MAX:
@@ -257,7 +333,7 @@ class Pool:
 
 
 def validate_policy(policy: str) -> None:
-    """Raise ``Invalid`` for a name that is none of ``POLICIES``."""
+    """Raise ``Invalid`` if ``policy`` is not the name of a load-balancing policy."""
     if policy not in POLICIES:
         raise Invalid(
             f"policy: {policy!r} is not a load-balancing policy: use one of "
@@ -272,7 +348,7 @@ def _should_serve(record: Record) -> bool:
 
 
 def _unfit(record: Record) -> str:
-    """Why the registry keeps an instance from being picked."""
+    """Return the reason why a record cannot be picked."""
     what = "suspect" if record.suspect else record.health
     return ": ".join(
         filter(None, ("weight 0" if record.instance.weight == 0 else what, record.why))

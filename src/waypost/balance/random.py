@@ -1,7 +1,8 @@
-"""Random: picks each instance with the same probability, whatever was picked before.
+"""The random policy, which picks each instance with equal probability.
 
-Without a state, consumers that start together do not pick in step.  The load is less even than with
-round robin: of n calls to n instances, the busiest one gets about ln n / ln ln n.
+The policy is stateless, so consumers that start together do not pick in lockstep. The load is less
+even than with round robin. With n calls to n instances, the busiest instance receives about ln n /
+ln ln n calls.
 
 Source: Mitzenmacher and Upfal, Probability and Computing, section 5.2.
 """
@@ -23,7 +24,7 @@ class Random:
         self._endpoints: Sequence[Endpoint] = ()
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Pick from these from now on."""
+        """Set the endpoints to pick from."""
         shares = [endpoint.share for endpoint in endpoints]
         is_even = min(shares) == max(shares)
         self._endpoints = endpoints if is_even else lottery(endpoints, shares, self._random())

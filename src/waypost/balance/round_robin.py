@@ -1,9 +1,8 @@
-"""Round robin: picks the instances in turn, in the order of their ids.
+"""The round-robin policy, which picks the instances in turn, ordered by id.
 
-Any n picks in a row from n unchanged instances contain each of them once.  When the instances
-change, the next pick is the successor of the last one.  Starting over at the first instance after
-every change would give those with low ids more than their share.  The very first pick is random, so
-that consumers that start together do not pick in step.
+With n unchanged instances, any n consecutive picks include each instance once. After a change, the
+rotation continues from the last pick, because restarting it would favor low ids. The first pick is
+random, so that consumers that start together do not pick in lockstep.
 """
 
 from bisect import bisect_right
@@ -27,7 +26,7 @@ class RoundRobin:
         self._last: Endpoint | None = None
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Continue after the instance that was picked last."""
+        """Set the endpoints, and continue the rotation after the last pick."""
         shares = [endpoint.share for endpoint in endpoints]
         if min(shares) < max(shares):
             self._next = rotation(endpoints, slots_of(shares), self._random())
@@ -39,10 +38,10 @@ class RoundRobin:
         self._next = cycle(endpoints[start:] + endpoints[:start]).__next__
 
     def pick(self) -> Endpoint:
-        """Pick the next one."""
+        """Pick the next endpoint in the rotation."""
         self._last = endpoint = self._next()
         return endpoint
 
     def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Pick any of these, without advancing the rotation."""
+        """Pick a random endpoint without advancing the rotation."""
         return endpoints[int(self._random() * len(endpoints))]

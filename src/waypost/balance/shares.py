@@ -1,7 +1,7 @@
-"""Decides which of the healthy instances get calls, and which get only a part of their share.
+"""Computes each healthy instance's traffic share from ejections, slow start and zone preference.
 
-The policies do not know why a share is small, so ejection, zones and slow start work with each of
-them, and cost a pick nothing.
+Policies only see the resulting shares, so these features work with every policy and add no cost to
+a pick.
 
 Source: Envoy's slow start, panic threshold and overprovisioning factor.
 """
@@ -12,23 +12,26 @@ from typing import Final
 from waypost.balance.endpoint import Endpoint
 
 SLOW_START_NS: Final = 10_000_000_000
+"""How long a new instance takes to reach its full share, which lets its caches warm up."""
 _SLOW_START_STEPS: Final = 10
+"""The number of steps in a slow start. There are few, because each step rebuilds the policy."""
 _OVERPROVISIONING: Final = 1.4
-"""A zone keeps all of its calls for as long as 1 / 1.4 of its instances are usable."""
+"""Envoy's default factor. A zone keeps all calls while 1 / 1.4 of its instances are usable."""
 _TICKETS_MAX: Final = 16_384
-"""In a longer lottery, a draw misses the processor's caches more often."""
+"""The size limit of a lottery table, because a larger table causes more CPU cache misses."""
 NEVER: Final = 1 << 63
+"""A time that the nanosecond clock never reaches."""
 
 
 def assign_shares(
     candidates: Sequence[Endpoint], expected: Sequence[Endpoint], zone: str, now_ns: int
 ) -> int:
-    """Set ``share`` and ``why`` of the candidates; returns when that is due again.
+    """Set ``share`` and ``why`` on each candidate, and return the time of the next update.
 
-    ``expected`` are all that should serve, healthy or not.
+    ``expected`` lists all instances that should be serving, whether or not they are healthy.
     """
     due_ns = NEVER
-    # The panic threshold: ejection leaves at least half of the instances that should serve.
+    # Apply the panic threshold, so that ejections leave at least half of the expected instances.
     room = len(candidates) - (len(expected) + 1) // 2
     for endpoint in candidates:
         endpoint.share, endpoint.why = 1.0, ""
@@ -36,7 +39,9 @@ def assign_shares(
             continue
         if endpoint.returns_ns > now_ns:
             due_ns = min(due_ns, endpoint.returns_ns)
-            endpoint.why = f"too few are left to eject it, though {endpoint.why_ejected}"
+            endpoint.why = (
+                f"not ejected because too few instances remain, although {endpoint.why_ejected}"
+            )
             if (room := room - 1) >= 0:
                 endpoint.share, endpoint.why = 0.0, f"ejected: {endpoint.why_ejected}"
             continue
@@ -48,7 +53,7 @@ def assign_shares(
             endpoint.joined_ns = None
     usable = [endpoint for endpoint in candidates if endpoint.share]
     if 2 * sum(endpoint.share < 1 for endpoint in usable) > len(usable):
-        for endpoint in usable:  # the few old ones could not take the calls of all new ones
+        for endpoint in usable:  # The few warm instances could not handle all of the traffic.
             endpoint.share, endpoint.why = 1.0, ""
     if zone:
         _prefer_zone(usable, sum(each.instance.zone == zone for each in expected), zone)
@@ -68,9 +73,9 @@ def _prefer_zone(usable: list[Endpoint], expected_here: int, zone: str) -> None:
 
 
 def lottery(endpoints: Sequence[Endpoint], weights: list[float], offset: float) -> list[Endpoint]:
-    """List each endpoint as often as its weight says, so that a weighted draw is one look-up.
+    """Repeat each endpoint in proportion to its weight, so that a weighted pick is one lookup.
 
-    ``offset`` is random, from 0 to 1, and decides which way the counts are rounded.
+    ``offset`` is a random number from 0 to 1 that determines how the counts are rounded.
     """
     count = max(256, min(4 * len(endpoints), _TICKETS_MAX), len(endpoints))
     scale = count / sum(weights)

@@ -1,27 +1,24 @@
-"""Weighted: picks each instance according to its weight, and spreads its picks evenly.
+"""The weighted policy, which picks instances in proportion to their weights, evenly spaced.
 
-A schedule is computed when the weights change, and then repeated for ever.  It has ``slots``
-picks.  An instance with share p of the weights gets ``p * slots`` of them, and this holds:
+A schedule of ``slots`` picks is computed when the weights change, and is then repeated. An instance
+with the fraction p of the total weight gets ``p * slots`` picks, with these guarantees:
 
-- each instance is picked exactly as often as its weight says if all weights are small whole numbers
-  (or fractions of a power of two); otherwise its slots are rounded by less than one, and are at
-  least one;
-- at every point, the number of its picks so far differs by at most one from ``p`` times all picks
-  so far;
-- between two picks of the same instance there are at most ``ceil(2 / p)`` steps.
+- The proportions are exact if all weights are small integers or binary fractions. Otherwise, each
+  count is rounded by less than one slot, and is at least one.
+- At any point, an instance's pick count is within one of ``p`` times the total count.
+- Two picks of the same instance are at most ``ceil(2 / p)`` steps apart.
 
-For that, the j-th pick of an instance must lie in the window of steps
-``[floor(j / p), ceil((j + 1) / p))``.  Each step goes to the instance whose open window closes
-first.  There is always a schedule that fits, and this rule finds it (P-fairness on one processor).
-Picking the heaviest instance first, or the earliest deadline before its window opens, would bunch
-the picks of a heavy instance.
+To achieve this, the j-th pick of an instance must fall within the window ``[floor(j / p), ceil((j +
+1) / p))``. Each step goes to the instance whose open window closes first. A valid schedule always
+exists, and this rule finds it (P-fairness on one processor). Picking the heaviest instance first,
+or picking before a window opens, would cluster the picks of a heavy instance.
 
-Weight 0 drains an instance, so it never gets here.  An unknown weight is not 0: it counts as the
-mean of the known ones.  A new schedule starts at a random step.  If it started at the first one,
-and changes were more frequent than a period, the instances at its end would starve.
+Instances with weight 0 are drained and never reach the policy. A missing weight counts as the mean
+of the other weights. A new schedule starts at a random step, or else frequent changes would starve
+the instances at its end.
 
-Sources: Baruah, Cohen, Plaxton, Varvel: Proportionate Progress (Algorithmica 15, 1996).  The bound
-is that of Tijdeman, The chairman assignment problem (Discrete Mathematics 32, 1980).
+Sources: Baruah, Cohen, Plaxton and Varvel, Proportionate Progress (Algorithmica 15, 1996). The
+bound is from Tijdeman, The chairman assignment problem (Discrete Mathematics 32, 1980).
 """
 
 from bisect import bisect_right
@@ -34,14 +31,17 @@ from waypost.balance.endpoint import Endpoint
 from waypost.balance.policy import Rng
 
 SLOTS_MIN = 256
+"""The minimum length of a rounded schedule, which keeps each rounding error below 0.4% of traffic.
+"""
 SLOTS_MAX = 16_384
-"""The limit of a rounded schedule.  A slot takes about a microsecond to compute."""
+"""The maximum length of a schedule in most pools. Each slot takes about a microsecond to compute.
+"""
 SLOTS_OF_LIGHTEST = 8
-"""The least that the lightest instance gets, if there are enough slots."""
+"""The target slot count of the lightest instance, which limits its rounding error to 1/8."""
 
 
 class Weighted:
-    """Picks by weight, along a schedule."""
+    """Picks by weight, following a precomputed schedule."""
 
     __slots__ = ("_next", "_random", "_shares")
 
@@ -61,24 +61,24 @@ class Weighted:
             self._shares, self._next = shares, rotation(endpoints, slots, self._random())
 
     def pick(self) -> Endpoint:
-        """Pick the next one of the schedule."""
+        """Pick the next endpoint in the schedule."""
         return self._next()
 
     def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Pick any of these, with a probability according to its weight."""
+        """Pick a random endpoint, with a probability proportional to its weight."""
         upto = list(accumulate(self._shares.get(endpoint, 1) for endpoint in endpoints))
         return endpoints[bisect_right(upto, self._random() * upto[-1])]
 
 
 def rotation(endpoints: Sequence[Endpoint], slots: list[int], at: float) -> Callable[[], Endpoint]:
-    """Return what gives the next pick of a schedule, beginning ``at`` this fraction of it."""
+    """Return a function that cycles through a schedule, starting at the fraction ``at``."""
     schedule = [endpoints[i] for i in lay_out(slots)]
     start = int(at * len(schedule))
     return cycle(schedule[start:] + schedule[:start]).__next__
 
 
 def slots_of(weights: Sequence[float | None]) -> list[int]:
-    """Return how many slots each of these positive weights gets: at least one."""
+    """Convert positive weights to slot counts, with at least one slot for each weight."""
     exact = _whole(weights)
     total = sum(exact)
     slots_max = max(SLOTS_MAX, 2 * len(exact))
@@ -86,7 +86,8 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
         return exact
     wanted = SLOTS_OF_LIGHTEST * total // min(exact)
     slots = min(max(wanted, SLOTS_MIN), slots_max)
-    # Largest remainders: all get their whole slots, and the largest fractions get what is left.
+    # Use the largest remainder method: round down, and give the leftover slots to the largest
+    # fractions.
     floors = [weight * slots // total for weight in exact]
     by_remainder = sorted(range(len(exact)), key=lambda i: -(exact[i] * slots % total))
     for i in by_remainder[: slots - sum(floors)]:
@@ -95,10 +96,11 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
 
 
 def lay_out(shares: Sequence[int]) -> list[int]:
-    """Spread ``shares[i]`` picks of each i evenly over a period of ``sum(shares)`` steps."""
+    """Return a schedule in which each index i appears ``shares[i]`` times, evenly spaced."""
     count = len(shares)
     period = sum(shares)
-    # A job is one number made of its deadline and its owner: fast to compare, ties by list order.
+    # Pack each job's deadline and owner into one integer, which compares quickly and breaks ties by
+    # list order.
     opening: list[list[int]] = [[] for _ in range(period)]
     for owner, share in enumerate(shares):
         for j in range(share):
@@ -110,20 +112,20 @@ def lay_out(shares: Sequence[int]) -> list[int]:
         for job in jobs:
             heappush(ready, job)
         deadline, owner = divmod(heappop(ready), count)
-        assert deadline >= step, "an instance missed its window"
+        assert deadline >= step, "Every pick must be scheduled within its window."
         order.append(owner)
     return order
 
 
 def _whole(weights: Sequence[float | None]) -> list[int]:
-    """Return the same proportions in the smallest whole numbers, with unknown ones at the mean."""
+    """Scale the weights to the smallest proportional integers. None counts as the mean weight."""
 
     ratios = [None if weight is None else weight.as_integer_ratio() for weight in weights]
     known = [ratio for ratio in ratios if ratio is not None]
     if not known:
         return [1] * len(weights)
     denominator = lcm(*(below for _, below in known))
-    mean = sum(above * (denominator // below) for above, below in known)  # times len(known)
+    mean = sum(above * (denominator // below) for above, below in known)  # Scaled by len(known).
     whole = [
         mean if ratio is None else ratio[0] * (denominator // ratio[1]) * len(known)
         for ratio in ratios

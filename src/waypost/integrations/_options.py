@@ -12,12 +12,30 @@ from waypost.model import Health
 class ServeOptions(TypedDict, total=False):
     """Options for registering a server whose port is passed separately.
 
-    All keys except the following are arguments of ``Registry.register``.
-
     Attributes:
         registry: The address or connection string of the registry. Defaults to ``$WAYPOST``.
-        drain: The maximum time to wait for consumers to confirm the drain, in seconds.
-        linger: How long to keep serving after the drain, in seconds.
+        drain: The maximum time to wait for consumers to confirm the drain at shutdown, in seconds.
+            Defaults to 5.
+        linger: How long to keep serving after the drain, in seconds. Defaults to 0.5.
+        host: The address that consumers connect to. Defaults to ``$WAYPOST_INSTANCE_HOST``, then to
+            the address that the server is bound to, and then to the local address of the connection
+            to the registry.
+        id: The instance id. Defaults to a generated, unique id.
+        weight: The share of traffic relative to other instances, for the "weighted" policy.
+        zone: The availability zone of the instance. Defaults to ``$WAYPOST_ZONE``.
+        version: The version of the software that the instance runs.
+        tags: Labels that consumers can filter by.
+        meta: Key-value pairs that consumers can read and filter by.
+        ports: Additional ports by name, such as ``{"metrics": 9100}``.
+        ttl: How long the instance stays registered without contact, in seconds. Defaults to 10.
+        grace: How long the instance stays registered after the connection breaks, in seconds.
+            Defaults to 2.
+        health: The initial health state. Defaults to "passing".
+        checks: Health checks for the registry to run against the instance.
+        wait: How long to wait for an unreachable registry, in seconds, before logging an error and
+            serving unregistered. By default, the hook keeps retrying.
+        mcp: The fields of an MCP server's ``server.json``.
+        a2a: The fields of an A2A agent card.
     """
 
     registry: str | None
@@ -42,6 +60,10 @@ class ServeOptions(TypedDict, total=False):
 
 class HookOptions(ServeOptions, total=False):
     """Options of the ``registered`` hooks for ASGI, WSGI, gunicorn and Celery.
+
+    All keys of ``waypost.integrations.grpc.aio.ServeOptions`` are accepted too. They are
+    ``registry``, ``drain`` (5 seconds by default), ``linger`` (0.5 seconds by default), and the
+    keyword arguments of ``Registry.register``.
 
     Attributes:
         port: The port to register. Defaults to the port that the server listens on.

@@ -1,4 +1,10 @@
-"""Lets aiohttp call by name: ``ClientSession(middlewares=[waypost.aiohttp.balanced()])``."""
+"""Load balancing for aiohttp clients.
+
+Example::
+
+    session = aiohttp.ClientSession(middlewares=[waypost.aiohttp.balanced()])
+    await session.get("http://orders/items")
+"""
 
 import asyncio
 import copy
@@ -25,14 +31,23 @@ __all__ = ["balanced"]
 
 
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
-    """Create the middleware. Later middlewares see each attempt, with the instance's address.
+    """Create a client middleware that sends requests to the instances of a service.
 
-    A service without an instance is an ``aiohttp.ClientConnectorError``.
+    Middlewares that come later in the list see each attempt, with the instance's address in the
+    URL. Requests raise ``aiohttp.ClientConnectorError`` if the service has no available instance.
+    Requests to other hosts are passed through unchanged.
+
+    Args:
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+
+    Returns:
+        A middleware for ``aiohttp.ClientSession(middlewares=...)``.
     """
     router = router_of(balancer)
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-        host = request.url.raw_authority  # with a port, it is the name of no service
+        host = request.url.raw_authority  # A host with a port never matches a service.
         route = router.routes.get(host) or await router.find_async(host)
         if route is None:
             return await handler(request)
@@ -44,8 +59,10 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
                 or request.method not in IDEMPOTENT_METHODS
             ):
                 raise
-            # After these two, aiohttp would make all the attempts once more.
-            raise aiohttp.ClientConnectionError(f"{host}: {error}") from error
+            # Change the exception type, or aiohttp would retry the whole call itself.
+            raise aiohttp.ClientConnectionError(
+                f"The connection to {host} failed: {error}"
+            ) from error
 
     return middleware
 
@@ -67,14 +84,14 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             or router.may_repeat(request.method, url.path, request.headers)
         )
         super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
-        total_s = request.session.timeout.total  # that of a single request is not told
+        total_s = request.session.timeout.total  # Middlewares cannot see per-request timeouts.
         if total_s and total_s / 2 < self._hedge_s < inf:
             self._hedge_s = total_s / 2
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
             return await self._send_within(endpoint, limit_s)
-        # A hedge is under way together with the first attempt.
+        # Copy the request for later attempts, because a hedge runs concurrently with the first.
         request = self._request if len(self.tried) == 1 else copy.copy(self._request)
         instance = endpoint.record.instance
         url = self._url
@@ -95,7 +112,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise aiohttp.SocketTimeoutError(f"no answer within {limit_s:.3g} s") from None
+            raise aiohttp.SocketTimeoutError(
+                f"The instance did not respond within {limit_s:.3g} s."
+            ) from None
 
     async def discard(self, response: ClientResponse) -> None:
         response.close()
@@ -105,7 +124,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             return "connect"
         if isinstance(error, TimeoutError):
             if not isinstance(error, aiohttp.ServerTimeoutError):
-                self.ends_s = 0  # it is the session's total timeout
+                self.ends_s = 0  # The session's total timeout has expired.
             return "timeout"
         return "reset" if isinstance(error, aiohttp.ClientError | OSError) else "client_error"
 
@@ -119,7 +138,7 @@ def _at(scheme: str, host: str, port: int, target: str) -> URL:
 
 
 async def _read_ahead(response: ClientResponse) -> None:
-    """Wait for a body that fits the buffer, so that the call can be repeated if it breaks off."""
+    """Wait for a body that fits the read buffer, so that a truncated response can be retried."""
     body, length = response.content, response.content_length
     room, _ = body.get_read_buffer_limits()
     if length is None or length > room or "Content-Encoding" in response.headers:
@@ -128,7 +147,7 @@ async def _read_ahead(response: ClientResponse) -> None:
         if (error := body.exception()) is not None:
             raise error
         with response._timer:  # pyright: ignore[reportPrivateUsage]
-            await body.wait_eof()  # which, unlike a read, does not keep the total timeout itself
+            await body.wait_eof()  # Unlike read(), this ignores the total timeout by itself.
     except BaseException:
         response.close()
         raise

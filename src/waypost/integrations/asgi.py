@@ -1,4 +1,9 @@
-"""Registers an ASGI application: ``app = waypost.asgi.registered(app, "orders")``."""
+"""Registration of ASGI applications.
+
+Example::
+
+    app = waypost.asgi.registered(app, "orders")
+"""
 
 import asyncio
 from typing import TypeVar, Unpack, cast
@@ -19,17 +24,24 @@ _App = TypeVar("_App")
 
 
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
-    """Wrap an application, so that it is an instance of ``name`` while its server answers.
+    """Wrap an ASGI application so that it is registered while its server is running.
 
-    All workers of a server are one instance.  On SIGTERM it is drained before the server hears of
-    the signal.  The server must run ASGI's lifespan, as all do by default.
+    The host and port are detected automatically, and all workers of a server share one instance. On
+    SIGTERM, the instance is drained before the server receives the signal. The server must have
+    lifespan events enabled, which is usually the default.
 
-    ``options`` are those of ``Registry.register``, where ``port`` and ``host`` are found if they
-    are left out, and these:
+    Args:
+        app: The ASGI application.
+        name: The service name.
+        **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
+            ``Registry.register``, such as ``port``, ``host`` and ``tags``. See ``HookOptions``.
 
-    - ``registry``: its address, by default ``$WAYPOST``
-    - ``drain``: for how many seconds consumers may take to notice the drain, by default 5
-    - ``linger``: for how many seconds the server answers after that, by default 0.5
+    Returns:
+        The application to serve. It forwards attribute access to ``app``.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: An option is unknown.
     """
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, options)

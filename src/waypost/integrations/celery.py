@@ -1,4 +1,9 @@
-"""Registers Celery's workers as instances: ``app = waypost.celery.registered(app, "mailer")``."""
+"""Registration of Celery workers.
+
+Example::
+
+    app = waypost.celery.registered(app, "mailer")
+"""
 
 from importlib import import_module
 from typing import Any, Final, TypeVar, Unpack
@@ -9,15 +14,28 @@ from waypost.integrations._options import HookOptions
 __all__ = ["HookOptions", "registered"]
 
 DISCARD_PORT: Final = 9
-"""An instance has a port, and a worker listens on none."""
+"""The placeholder port of a worker, which does not listen. Port 9 is the discard service."""
 _App = TypeVar("_App")
 
 
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
-    """Let each worker of a Celery application be an instance of ``name`` while it takes tasks.
+    """Register each worker of a Celery application while it is consuming tasks.
 
-    Its tags are its queues, and ``meta["celery"]`` is its node name.  Programs that only send tasks
-    register nothing.  ``options`` are those of ``Registry.register``.  Returns the application.
+    A worker's queues are added to its tags, and ``meta["celery"]`` holds its node name. Processes
+    that only send tasks are not registered.
+
+    Args:
+        app: The Celery application.
+        name: The service name.
+        **options: ``registry``, and the keyword arguments of ``Registry.register``, such as
+            ``tags``. The port defaults to the placeholder 9. See ``HookOptions``.
+
+    Returns:
+        The same application.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: An option is unknown.
     """
     signals = import_module("celery.signals")
     options.setdefault("port", DISCARD_PORT)

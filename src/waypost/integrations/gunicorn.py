@@ -1,6 +1,10 @@
-"""Registers gunicorn, in its configuration: ``when_ready = waypost.gunicorn.registered("orders")``.
+"""Registration of gunicorn servers.
 
-The master holds the registration, so it stays while workers are replaced.
+Add this line to the gunicorn configuration file::
+
+    when_ready = waypost.gunicorn.registered("orders")
+
+The master process holds the registration, so the instance survives worker restarts.
 """
 
 import mmap
@@ -28,43 +32,59 @@ __all__ = ["HookOptions", "registered"]
 
 
 def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], None]:
-    """Make the hook ``when_ready``; a hook of your own can call it with its argument.
+    """Create a gunicorn ``when_ready`` hook that registers the server.
 
-    The server is registered once its first worker has started the application.  ``options`` are
-    those of ``waypost.asgi.registered``.
+    The server is registered once its first worker has loaded the application. On SIGTERM, the
+    instance is drained before gunicorn shuts down.
+
+    Args:
+        name: The service name.
+        **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
+            ``Registry.register``, such as ``port``, ``host`` and ``tags``. See ``HookOptions``.
+
+    Returns:
+        The hook. To combine it with your own hook, call it with the ``server`` argument. The hook
+        raises ``Invalid`` if gevent has patched the master, or if gunicorn has no TCP port and
+        ``port`` is not set.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: An option is unknown.
     """
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, options)
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
-        if has_green_threads():  # greenlets survive a fork, so workers would register
+        if has_green_threads():  # Greenlets survive a fork, so every worker would register.
             raise Invalid(
-                "when_ready: gevent has patched gunicorn's master: leave that to its workers, "
-                "without --preload, or use 'waypost register -- gunicorn ...' instead of this hook",
+                "The when_ready hook cannot run in a gunicorn master that gevent has patched. "
+                "Patch only in the workers and omit --preload, or use 'waypost register -- "
+                "gunicorn ...' instead of the hook.",
                 field="when_ready",
             )
-        # With reuse_port, only the workers have sockets.
+        # With reuse_port, the master has no sockets, so fall back to the configured addresses.
         names = [each.getsockname() for each in server.LISTENERS] or server.cfg.address
         places = [Listening.at(each, bool(server.cfg.is_ssl)) for each in names]
         found = next((each for each in places if each.port), places[0])
         if not (port := options.get("port", found.port)):
             raise Invalid(
-                "port: gunicorn listens on none: give port=, that of its proxy", field="port"
+                "Gunicorn is not listening on a TCP port. Pass the port of its proxy with port=.",
+                field="port",
             )
         registration.details.setdefault(
             "id", made_up_id(Instance(name, "", found.host or HOST_TO_FIND, port))
         )
-        has_worker = mmap.mmap(-1, 1)  # memory that forked workers share
+        has_worker = mmap.mmap(-1, 1)  # This flag is shared with the forked workers.
 
         def started() -> None:
             registration.report_only()
             has_worker[0] = 1
 
         def load(load_app: Callable[[], Any] = server.app.wsgi) -> Any:
-            """Each worker calls this, of whatever class it is, also after a reload."""
+            """Load and wrap the application. Every worker class calls this, even after a reload."""
             app = load_app()
-            if server.pid == os.getpid():  # with preload_app
+            if server.pid == os.getpid():  # With preload_app, the master loads the application.
                 return app
             is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
             if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":

@@ -1,4 +1,10 @@
-"""Lets httpx call services by name: ``httpx.Client(transport=waypost.httpx.Transport())``."""
+"""Load balancing for httpx clients.
+
+Example::
+
+    client = httpx.Client(transport=waypost.httpx.Transport())
+    client.get("http://orders/items")
+"""
 
 import httpx
 
@@ -12,8 +18,32 @@ __all__ = ["AsyncTransport", "Transport", "TransportOptions"]
 
 
 class Transport(SyncHttpxTransport, httpx.BaseTransport, library=httpx):
-    """For an ``httpx.Client``.  A service without an instance is an ``httpx.ConnectError``."""
+    """A transport for ``httpx.Client`` that balances requests over the instances of a service.
+
+    Requests raise ``httpx.ConnectError`` if the service has no available instance. Requests to
+    other hosts are sent as usual.
+
+    Args:
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
+            ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``, ``local_address``,
+            ``retries`` and ``socket_options``. Pass them here, because a client with a custom
+            transport ignores its own. See ``TransportOptions``.
+    """
 
 
 class AsyncTransport(AsyncHttpxTransport, httpx.AsyncBaseTransport, library=httpx):
-    """The same for an ``httpx.AsyncClient`` under asyncio."""
+    """A transport for ``httpx.AsyncClient`` that balances requests over a service's instances.
+
+    It requires asyncio. Requests raise ``httpx.ConnectError`` if the service has no available
+    instance. Requests to other hosts are sent as usual.
+
+    Args:
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
+            ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``, ``local_address``,
+            ``retries`` and ``socket_options``. Pass them here, because a client with a custom
+            transport ignores its own. See ``TransportOptions``.
+    """

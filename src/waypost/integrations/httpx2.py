@@ -1,4 +1,10 @@
-"""Lets httpx2 call services by name: ``httpx2.Client(transport=waypost.httpx2.Transport())``."""
+"""Load balancing for httpx2 clients.
+
+Example::
+
+    client = httpx2.Client(transport=waypost.httpx2.Transport())
+    client.get("http://orders/items")
+"""
 
 import httpx2
 
@@ -12,8 +18,32 @@ __all__ = ["AsyncTransport", "Transport", "TransportOptions"]
 
 
 class Transport(SyncHttpxTransport, httpx2.BaseTransport, library=httpx2):
-    """For an ``httpx2.Client``.  A service without an instance is an ``httpx2.ConnectError``."""
+    """A transport for ``httpx2.Client`` that balances requests over the instances of a service.
+
+    Requests raise ``httpx2.ConnectError`` if the service has no available instance. Requests to
+    other hosts are sent as usual.
+
+    Args:
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
+            ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``, ``local_address``,
+            ``retries`` and ``socket_options``. Pass them here, because a client with a custom
+            transport ignores its own. See ``TransportOptions``.
+    """
 
 
 class AsyncTransport(AsyncHttpxTransport, httpx2.AsyncBaseTransport, library=httpx2):
-    """The same for an ``httpx2.AsyncClient`` under asyncio."""
+    """A transport for ``httpx2.AsyncClient`` that balances requests over a service's instances.
+
+    It requires asyncio. Requests raise ``httpx2.ConnectError`` if the service has no available
+    instance. Requests to other hosts are sent as usual.
+
+    Args:
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
+            ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``, ``local_address``,
+            ``retries`` and ``socket_options``. Pass them here, because a client with a custom
+            transport ignores its own. See ``TransportOptions``.
+    """

@@ -1,8 +1,13 @@
-"""Lets the official MCP SDK call replicas by name: ``Client(waypost.mcp.server("tools"))``.
+"""Load balancing for clients of the official MCP SDK.
 
-An exception from its transport ends the SDK's whole client, so this one answers 503 instead.  A
-``tools/call`` is repeated only if the server's hints say that the tool is read-only or idempotent.
-A client of the protocol before 2026-07-28 stays with the replica that has its session.
+Example::
+
+    client = mcp.Client(waypost.mcp.server("tools"))
+
+A transport exception would terminate the SDK's whole client, so failures are returned as 503
+responses instead. A ``tools/call`` request is retried only if the server's hints mark the tool as
+read-only or idempotent. With protocol versions before 2026-07-28, a client stays on the replica
+that holds its session.
 """
 
 import asyncio
@@ -38,21 +43,30 @@ from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
 __all__ = ["AsyncTransport", "TransportOptions", "server"]
 
 HINTS_LAST_S: Final = 30.0
+"""How long tool hints are cached. They only change with a deployment, so relisting can be rare."""
 
 
 @asynccontextmanager
 async def server(
     name: str, balancer: Balancer | None = None, **options: Unpack[TransportOptions]
 ) -> AsyncGenerator[Any]:
-    """Make the transport for an ``mcp.Client``.
+    """Create a transport for ``mcp.Client`` that balances requests over a server's replicas.
 
-    ``name`` is a service that answers at ``/mcp``, or a URL such as ``https://tools/v2/mcp``.
-    ``options`` are those of ``AsyncTransport``.
+    Args:
+        name: The name of a service that serves MCP at "/mcp", or a URL whose host is the service
+            name, such as "https://tools/v2/mcp".
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        **options: The arguments of ``httpx2.AsyncHTTPTransport``, such as ``verify``. See
+            ``TransportOptions``.
+
+    Yields:
+        The read and write streams that the SDK expects from a transport.
     """
     from mcp.client.streamable_http import streamable_http_client
 
     url = name if "://" in name else f"http://{name}/mcp"
-    timeout = httpx2.Timeout(30, read=300)  # the SDK's own
+    timeout = httpx2.Timeout(30, read=300)  # These are the SDK's defaults.
     async with (
         httpx2.AsyncClient(
             transport=AsyncTransport(balancer, **options), timeout=timeout
@@ -63,25 +77,38 @@ async def server(
 
 
 class _McpServer:
-    """What is known of the server at one URL."""
+    """The cached state of the MCP server at one URL."""
 
     def __init__(self) -> None:
         self.sessions: dict[str, Endpoint] = {}
         self.wants_address = False
-        """Whether it refuses the service's name as ``Host``, as the SDK's servers do by default."""
+        """Whether the server rejects the service name in ``Host``, as SDK servers do by default."""
         self.methods: dict[str, str] = {}
-        """For each tool, the method of HTTP that its hints make it like."""
+        """The HTTP method whose retry rules apply to each tool, derived from the tool's hints."""
         self.hints_end_s = 0.0
         self.listing = asyncio.Lock()
 
 
 class AsyncTransport(Httpx2Transport):
-    """For an ``httpx2.AsyncClient`` that is given to the SDK, such as one with ``auth``."""
+    """An MCP-aware transport for an ``httpx2.AsyncClient`` that is passed to the MCP SDK.
+
+    Use it instead of ``server`` to customize the HTTP client, for example with ``auth``. If no
+    replica responds, it returns a 503 response with a JSON-RPC error instead of raising.
+    """
 
     def __init__(
         self, balancer: Balancer | None = None, **options: Unpack[TransportOptions]
     ) -> None:
-        """The arguments are those of ``waypost.httpx2.AsyncTransport``."""
+        """Create a transport.
+
+        Args:
+            balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses
+                the registry in ``$WAYPOST``.
+            **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
+                ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``,
+                ``local_address``, ``retries`` and ``socket_options``. Pass them here, because a
+                client with a custom transport ignores its own. See ``TransportOptions``.
+        """
         super().__init__(balancer, **options)
         self._servers = defaultdict[tuple[str, str], _McpServer](_McpServer)
 
@@ -100,7 +127,11 @@ class AsyncTransport(Httpx2Transport):
                 like = known.methods.get(message.params.name, "POST")
             return await _McpCall(self._state, route, request, known, like).run()
         except httpx2.TransportError as error:
-            return _error(503, message, f"{request.url.host}: {type(error).__name__}: {error}")
+            return _error(
+                503,
+                message,
+                f"The request to {request.url.host} failed with {type(error).__name__}: {error}",
+            )
         finally:
             if session and request.method == "DELETE":
                 known.sessions.pop(session, None)
@@ -108,7 +139,10 @@ class AsyncTransport(Httpx2Transport):
     async def _learn_hints(
         self, route: Route, call: httpx2.Request, message: JsonRpc, known: _McpServer
     ) -> None:
-        """List the tools as the same client.  The SDK itself does so only after its first call."""
+        """Fetch the tool hints with the caller's headers, unless they are cached.
+
+        The SDK lists tools only after its first call, which is too late to decide on retries.
+        """
 
         async def post(headers: dict[str, str], body: bytes) -> bytes:
             request = httpx2.Request(
@@ -161,13 +195,13 @@ class _McpCall(AsyncHttpxCall):
         return pool, sent
 
     def reads_ahead(self, response: Any) -> bool:
-        """A JSON body that broke off later would end the client, too."""
+        """Return True except for event streams, because a truncated body would crash the client."""
         return not response.headers.get("content-type", "").startswith("text/event-stream")
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         had_address = self._known.wants_address
         response = await super().send(endpoint, limit_s)
-        if response.status_code == 421:  # nothing has been done (RFC 9110, 15.5.20)
+        if response.status_code == 421:  # The request was not processed (RFC 9110, 15.5.20).
             self._known.wants_address = not had_address
             await response.aclose()
             response = await super().send(endpoint, limit_s)
@@ -181,7 +215,7 @@ class _McpCall(AsyncHttpxCall):
 
 
 class _Events(httpx2.AsyncByteStream):
-    """An event stream.  Until its first message has come, another replica can still answer."""
+    """An event stream that buffers its first message, so that earlier failures can be retried."""
 
     def __init__(self, stream: httpx2.AsyncByteStream) -> None:
         self._stream, self._chunks, self._begun = stream, aiter(stream), bytearray()

@@ -1,4 +1,4 @@
-"""Tells OpenTelemetry of every call by name: ``waypost.otel.instrument()``."""
+"""OpenTelemetry traces and metrics for load-balanced calls."""
 
 import time
 from collections.abc import Callable
@@ -13,27 +13,35 @@ from waypost.integrations._outbound.call_report import CallReport, observers
 __all__ = ["instrument"]
 
 _BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
+"""The histogram buckets, a subset of those that OpenTelemetry recommends for HTTP durations."""
 
 
 def instrument(
     tracer_provider: trace.TracerProvider | None = None,
     meter_provider: metrics.MeterProvider | None = None,
 ) -> Callable[[], None]:
-    """Record a span and metrics for each call, by default with the global providers.
+    """Record a span and metrics for every load-balanced call in this process.
 
-    The span has an event for each attempt, which explains its choice.  The metrics are
-    ``waypost.call.duration`` and ``waypost.call.attempts``.  Returns the function that ends this.
+    Each span has one event per attempt, which explains the choice of instance. The metrics are
+    ``waypost.call.duration`` and ``waypost.call.attempts``.
+
+    Args:
+        tracer_provider: The provider for spans. Defaults to the global provider.
+        meter_provider: The provider for metrics. Defaults to the global provider.
+
+    Returns:
+        A function that removes the instrumentation.
     """
     tracer = trace.get_tracer("waypost", __version__, tracer_provider)
     meter = metrics.get_meter("waypost", __version__, meter_provider)
     duration = meter.create_histogram(
         "waypost.call.duration",
         "s",
-        "Calls by name, with all their attempts",
+        "Duration of load-balanced calls, including all attempts.",
         explicit_bucket_boundaries_advisory=_BUCKETS_S,
     )
     attempts = meter.create_counter(
-        "waypost.call.attempts", "{attempt}", "Attempts of calls by name"
+        "waypost.call.attempts", "{attempt}", "Number of attempts made by load-balanced calls."
     )
 
     def record(report: CallReport) -> None:

@@ -1,4 +1,11 @@
-"""Lets requests call services by name: ``session.mount("http://", waypost.requests.Adapter())``."""
+"""Load balancing for the requests library.
+
+Example::
+
+    session = requests.Session()
+    session.mount("http://", waypost.requests.Adapter())
+    session.get("http://orders/items")
+"""
 
 from collections.abc import Mapping
 from typing import Any, TypedDict, Unpack
@@ -20,7 +27,15 @@ __all__ = ["Adapter", "AdapterOptions"]
 
 
 class AdapterOptions(TypedDict, total=False):
-    """The keyword arguments of ``requests.adapters.HTTPAdapter``."""
+    """The keyword arguments of ``requests.adapters.HTTPAdapter``.
+
+    Attributes:
+        pool_connections: The number of connection pools to cache for hosts that are not services.
+        pool_maxsize: The maximum number of connections to keep for each host or instance.
+        max_retries: The retries for hosts that are not services. The balancer controls retries for
+            services.
+        pool_block: Whether to wait for a free connection when a pool is full.
+    """
 
     pool_connections: int
     pool_maxsize: int
@@ -29,10 +44,20 @@ class AdapterOptions(TypedDict, total=False):
 
 
 class Adapter(HTTPAdapter):
-    """For ``http://`` and ``https://``.  A service without an instance is a ``ConnectionError``."""
+    """A transport adapter that balances requests over the instances of a service.
+
+    Mount it for "http://", "https://" or both. Requests to other hosts are sent as usual.
+    """
 
     def __init__(self, balancer: Balancer | None = None, **options: Unpack[AdapterOptions]) -> None:
-        """``options`` are those of ``HTTPAdapter``; ``max_retries`` is only for other hosts."""
+        """Create an adapter.
+
+        Args:
+            balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses
+                the registry in ``$WAYPOST``.
+            **options: The arguments of ``HTTPAdapter``: ``pool_connections``, ``pool_maxsize``,
+                ``max_retries`` and ``pool_block``. See ``AdapterOptions``.
+        """
         super().__init__(**options)
         self._router = router_of(balancer)
 
@@ -40,6 +65,12 @@ class Adapter(HTTPAdapter):
         return {**super().__getstate__(), "_router": self._router}
 
     def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
+        """Create the connection pools. ``HTTPAdapter`` calls this method.
+
+        Args:
+            *arguments: The positional arguments of ``HTTPAdapter.init_poolmanager``.
+            **options: The keyword arguments of ``HTTPAdapter.init_poolmanager``.
+        """
         super().init_poolmanager(*arguments, **options)
         self._pools = InstancePools(lambda instance: _InstanceAdapter(instance, self))
 
@@ -52,8 +83,25 @@ class Adapter(HTTPAdapter):
         cert: Any = None,
         proxies: Any = None,
     ) -> requests.Response:
+        """Send a request to an instance of a service, or directly to any other host.
+
+        Args:
+            request: The request. Its host may be a service name if the URL has no port.
+            stream: Whether to leave the response body unread.
+            timeout: The timeout for each attempt, in seconds or as a (connect, read) pair.
+            verify: Whether to verify the server's certificate, or the path of a CA bundle.
+            cert: The client certificate.
+            proxies: The proxies for hosts that are not services.
+
+        Returns:
+            The response of the last attempt.
+
+        Raises:
+            requests.RequestException: The last attempt got no response. This is a
+                ``ConnectionError`` if the service has no available instance.
+        """
         url = urlsplit(request.url or "")
-        host = url.netloc.rpartition("@")[2].lower()  # with a port, it is the name of no service
+        host = url.netloc.rpartition("@")[2].lower()  # A host with a port never matches a service.
         route = self._router.find(host)
         if route is None:
             return super().send(request, stream, timeout, verify, cert, proxies)
@@ -67,12 +115,13 @@ class Adapter(HTTPAdapter):
                 self._router, self._pools, route, request, url.path, options
             ).run()
         finally:
-            if not has_own_host:  # a redirect would take it along to another host
+            if not has_own_host:  # Don't let a redirect carry this header to another host.
                 del request.headers["Host"]
-        response.connection = self  # digest authentication sends its second request there
+        response.connection = self  # Digest authentication resends through this attribute.
         return response
 
     def close(self) -> None:
+        """Close all connections."""
         super().close()
         for pool in self._pools.take_all():
             pool.close()
@@ -106,7 +155,8 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         options: Mapping[str, Any],
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
-        self.may_cut_short = not options["stream"]  # the socket keeps its timeout for the body
+        # A shortened timeout would apply to the body too.
+        self.may_cut_short = not options["stream"]
         super().__init__(router, route, request.method or "", path, request.headers, request.body)
 
     def send(self, endpoint: Endpoint, limit_s: float) -> requests.Response:
@@ -116,7 +166,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         }
         response = self._pools.of(self.route.service, endpoint).send(self._request, **options)
         if not options["stream"]:
-            _ = response.content  # read here, so that a body that breaks off counts as a failure
+            _ = response.content  # Read the body now, so that truncation counts as a failure.
         return response
 
     def discard(self, response: requests.Response) -> None:

@@ -1,4 +1,10 @@
-"""Lets urllib3 call services by name: ``waypost.urllib3.PoolManager()`` in place of its own."""
+"""Load balancing for urllib3.
+
+Example::
+
+    http = waypost.urllib3.PoolManager()
+    http.request("GET", "http://orders/items")
+"""
 
 import ssl
 from collections.abc import Mapping, Sequence
@@ -22,7 +28,16 @@ _NO_RETRY: Final = Retry(False)
 
 
 class PoolManagerOptions(TypedDict, total=False):
-    """The keyword arguments of ``urllib3.PoolManager``."""
+    """The keyword arguments of ``urllib3.PoolManager``.
+
+    They have the same meaning as in urllib3, with the following differences for services.
+
+    Attributes:
+        timeout: The timeout for each attempt.
+        retries: Controls only redirects, because the balancer controls retries.
+        maxsize: The maximum number of connections to keep for each instance.
+        server_hostname: The name to verify certificates against. Defaults to the service name.
+    """
 
     num_pools: int
     headers: Mapping[str, str] | None
@@ -50,16 +65,27 @@ class PoolManagerOptions(TypedDict, total=False):
 
 
 class PoolManager(urllib3.PoolManager):
-    """A ``PoolManager`` for services and for all other hosts.
+    """A ``urllib3.PoolManager`` that balances requests over the instances of a service.
 
-    For a service, ``retries`` only decides about redirects, and the balancer about all else.  A
-    service that cannot be reached is a ``MaxRetryError``, or with ``retries=False`` its reason.
+    Requests to other hosts are sent as usual. For services, ``retries`` only controls redirects,
+    and the balancer controls all other retries. An unreachable service raises ``MaxRetryError``, or
+    the underlying error if ``retries`` is False.
     """
 
     def __init__(
         self, balancer: Balancer | None = None, **options: Unpack[PoolManagerOptions]
     ) -> None:
-        """``options`` are those of ``urllib3.PoolManager``."""
+        """Create a pool manager.
+
+        Args:
+            balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses
+                the registry in ``$WAYPOST``.
+            **options: The arguments of ``urllib3.PoolManager``, such as ``timeout`` and
+                ``maxsize``. See ``PoolManagerOptions``.
+
+        Raises:
+            TypeError: An option is unknown.
+        """
         # urllib3 itself would reject an unknown option only at the first request.
         check_options(
             options, ["num_pools", *(key.removeprefix("key_") for key in PoolKey._fields)]
@@ -77,21 +103,33 @@ class PoolManager(urllib3.PoolManager):
         scheme: str | None = "http",
         pool_kwargs: dict[str, Any] | None = None,
     ) -> Any:
+        """Return the connection pool for a host or a service.
+
+        Args:
+            host: The host name or service name.
+            port: The port. A host with a port is never treated as a service.
+            scheme: The URL scheme, "http" or "https".
+            pool_kwargs: Overrides for the pool's options. They are ignored for services.
+
+        Returns:
+            A load-balancing pool for a service, and a regular pool for any other host.
+        """
         route = self._router.find(host) if host and port is None else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
-        self._instance_pools.take_unused()  # a pool closes its connections with its last reference
+        self._instance_pools.take_unused()  # Pools close their connections when garbage collected.
         return _ServicePool(
             self, self._router, self._instance_pools, self._options, route, scheme, host
         )
 
     def clear(self) -> None:
+        """Discard all connection pools, including those of instances."""
         super().clear()
         self._instance_pools.take_all()
 
 
 class _ServicePool(HTTPConnectionPool):
-    """Stands where the pool of a host would, so that the manager follows redirects by name."""
+    """A stand-in for a host's connection pool, so that redirects keep using the service name."""
 
     def __init__(
         self,

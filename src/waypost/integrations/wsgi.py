@@ -1,4 +1,9 @@
-"""Registers a WSGI application: ``app = waypost.wsgi.registered(app, "orders")``."""
+"""Registration of WSGI applications.
+
+Example::
+
+    app = waypost.wsgi.registered(app, "orders")
+"""
 
 import atexit
 import signal
@@ -21,9 +26,25 @@ _App = TypeVar("_App")
 
 
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
-    """The same as ``waypost.asgi.registered``.  Under gunicorn, use ``waypost.gunicorn`` instead.
+    """Wrap a WSGI application so that it is registered while its server is running.
 
-    WSGI has no startup, so this begins at once to look for a port that answers.
+    WSGI has no startup event, so this function immediately starts a background search for the port
+    that serves the application. All workers of a server share one instance. On SIGTERM, the
+    instance is drained before the server receives the signal. With gunicorn, use
+    ``waypost.gunicorn.registered`` instead.
+
+    Args:
+        app: The WSGI application.
+        name: The service name.
+        **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
+            ``Registry.register``, such as ``port``, ``host`` and ``tags``. See ``HookOptions``.
+
+    Returns:
+        The application to serve. A Flask application is modified in place and returned.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: An option is unknown.
     """
     if name in registered_by_master:
         return app
@@ -32,8 +53,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     stop_signal = StopSignal(lambda: registration.stop(drain=True))
     stop_signal.hold_hypercorn()
     if threading.current_thread() is threading.main_thread() and hasattr(signal, "SIGURG"):
-        # The server sets its handler later, and then only a signal makes the main thread run our
-        # code.  SIGURG is the one that programs ignore, and Go's runtime uses it in the same way.
+        # The server installs its SIGTERM handler later, and by then only a signal can run our code
+        # on the main thread. SIGURG is ignored by default, and the Go runtime uses it similarly.
         signal.signal(signal.SIGURG, lambda _, __: stop_signal.hold())
         registration.on_look = lambda: (
             None if stop_signal.is_held else signal_main_thread(signal.SIGURG)
@@ -41,7 +62,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     registration.start(AddressSearch(options.get("port")), is_worker=True)
     atexit.register(registration.stop, drain=False)
     flask: Any = app
-    if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() want Flask's own object
+    if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
         flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, meter)
         return app
     return cast("_App", MeasuredWsgi(app, meter))

@@ -1,9 +1,9 @@
-"""A registry for a test: in memory, on a thread of its own, on a clock that the test moves.
+"""An in-memory registry for tests, which runs on its own thread with a manual clock.
 
 With pytest, use the fixture ``waypost_registry`` or ``waypost_async_registry``. With other test
 frameworks, call ``registry``. See docs/testing.md.
 
-pytest imports this package in every run if Waypost is installed, so it imports its names lazily.
+pytest imports this package in every run if Waypost is installed, so its names are imported lazily.
 """
 
 from importlib import import_module
@@ -35,7 +35,15 @@ _HOMES = {"InstanceView": "waypost._protocol.json_views", "Provider": "waypost.t
 
 
 def registry() -> "RegistryContext":
-    """Start a registry: ``with`` gives a ``TemporaryRegistry``, ``async with`` one to await."""
+    """Create an in-memory registry for a test.
+
+    Returns:
+        A context manager that starts the registry on entry and stops it on exit. ``with`` yields a
+        ``TemporaryRegistry``, and ``async with`` yields an ``AsyncTemporaryRegistry``.
+
+    Raises:
+        Rejected: The server is not installed, or cannot run on this platform.
+    """
     from waypost._client.extras import require_server
 
     require_server()
@@ -44,7 +52,7 @@ def registry() -> "RegistryContext":
     return RegistryContext()
 
 
-if not TYPE_CHECKING:  # a type checker would accept any name
+if not TYPE_CHECKING:  # Type checkers would accept any name if they saw __getattr__.
 
     def __getattr__(name: str) -> object:
         if name not in __all__:

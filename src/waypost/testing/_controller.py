@@ -1,7 +1,9 @@
-"""What a test does to its registry, as it happens on the registry's event loop.
+"""The operations of a test registry, which run on the registry's event loop.
 
-Always true: however far the clock is moved, a client that answers the registry's pings keeps its
-lease; and when a verb returns, every client that answers has applied what it changed.
+Invariants:
+
+- A client that responds to pings keeps its lease, no matter how far the clock is advanced.
+- When an operation returns, every responsive client has applied the resulting changes.
 """
 
 import asyncio
@@ -22,52 +24,56 @@ from waypost.model import HealthFilter, Instance, Query, Record
 from waypost.testing._partition import Cut
 
 WAIT_S: Final = 5.0
+"""The default timeout of ``wait_for``, which leaves time for a provider process to start."""
 RESPONSE_TIMEOUT_S: Final = 0.5
-"""How long a client may take, in real time, to answer a ping; one that takes longer hangs."""
+"""How long a client may take to respond, in real time, before it is considered hung.
+
+Local clients respond within milliseconds, so this leaves a wide margin for a busy machine.
+"""
 _TURNS: Final = 50
-"""Of the event loop, in which nearly every client has answered, and no time need be slept."""
+"""The number of loop iterations to poll before sleeping. Most clients respond within these."""
 
 
 class FakeClock:
-    """The registry's clock in a test: it stands still until it is moved, and never goes back."""
+    """A monotonic clock that only advances when ``move`` is called."""
 
     def __init__(self) -> None:
         self._now_ns = 0
 
     def __call__(self) -> int:
-        """Tell the time, in nanoseconds."""
+        """Return the current time in nanoseconds."""
         return self._now_ns
 
     def move(self, by_ns: int) -> None:
-        """Let time pass."""
-        assert by_ns >= 0, "time does not go back"
+        """Advance the clock by ``by_ns`` nanoseconds."""
+        assert by_ns >= 0, "The clock must not move backward."
         self._now_ns += by_ns
 
 
 class RegisteredInstance(Protocol):
-    """A registration of the client library."""
+    """A ``Registration`` or a ``BlockingRegistration``."""
 
     @property
     def instance(self) -> Instance:
-        """What is registered."""
+        """The registered instance."""
         ...
 
 
 class Providing(Protocol):
-    """A ``ServiceProvider``."""
+    """An object with a provider URL, such as a ``ServiceProvider``."""
 
     @property
     def url(self) -> str:
-        """Where it provides its service."""
+        """The base URL of the provider."""
         ...
 
 
 Provider = str | RegisteredInstance | Providing
-"""Which provider: its id, its URL or ``host:port``, its registration or its ``ServiceProvider``."""
+"""A provider's instance id, URL, ``host:port``, registration or ``ServiceProvider``."""
 
 
 class RegistryController:
-    """The verbs of ``TemporaryRegistry``."""
+    """Implements the methods of ``TemporaryRegistry`` and ``AsyncTemporaryRegistry``."""
 
     def __init__(self, server: Server, clock: FakeClock) -> None:
         self._server = server
@@ -77,21 +83,31 @@ class RegistryController:
         self._cuts: dict[NativeConnection, tuple[Cut, list[Record]]] = {}
         self._pings = 0
         self._hung: set[NativeConnection] = set()
-        """Connections that did not answer in time: this verb waits for them no more."""
+        """The connections that missed a ping, which the current operation no longer waits for."""
 
     async def take_over(self) -> None:
-        """Stop the node's own ticks: from now on time passes only by ``advance``."""
+        """Stop the node's periodic ticks, so that only ``advance`` drives its timers."""
         self._node.ticker.stop()
 
     # Time
 
     async def advance(self, seconds: float) -> None:
-        """Let time pass: a client that answers keeps its lease, one that does not loses it.
+        """Advance the registry's clock, and wait until clients have applied the resulting changes.
 
-        Returns when every client has been told of what this changed.
+        Responsive clients keep their leases. Silenced or killed providers are evicted once their
+        lease or grace period has elapsed.
+
+        Args:
+            seconds: The amount of time to advance by.
+
+        Raises:
+            Invalid: ``seconds`` is negative.
         """
         if seconds < 0:
-            raise Invalid(f"seconds: {seconds:g}: time does not go back", field="seconds")
+            raise Invalid(
+                f"The clock cannot move backward, but seconds is {seconds:g}. Pass 0 or more.",
+                field="seconds",
+            )
         self._hung.clear()
         left_ns = round(seconds * 1e9)
         await self._ping_all()
@@ -105,13 +121,13 @@ class RegistryController:
         await self._all_applied()
 
     async def settle(self) -> None:
-        """Wait until every client has applied what has happened so far."""
+        """Wait until every responsive client has applied all changes so far."""
         self._hung.clear()
         await self._committed()
         await self._all_applied()
 
     async def _all_applied(self) -> None:
-        """Wait until every watch has confirmed its changes, as consumers do for a drain."""
+        """Wait until every responsive client has confirmed the changes sent to its watches."""
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
         turns = 0
@@ -125,7 +141,7 @@ class RegistryController:
         return min([DEADLINE_MS * 1_000_000, *leases]) // PINGS_PER_LEASE
 
     async def _ping_all(self) -> None:
-        """Ping every client, and wait until all have answered but those that hang."""
+        """Ping every client and wait for the responses. Mark clients that time out as hung."""
         self._pings += 1
         ping = self._pings
         pinged: set[NativeConnection] = set()
@@ -154,31 +170,63 @@ class RegistryController:
     # Failures
 
     async def silence(self, provider: Provider) -> None:
-        """Cut a provider off without closing its connection, as if its process hung."""
+        """Simulate a hung provider by dropping its traffic without closing its connection.
+
+        All instances of the provider's client are evicted once the clock passes their lease.
+
+        Args:
+            provider: The instance id, URL or ``host:port`` of the provider, or its registration or
+                ``ServiceProvider``.
+
+        Raises:
+            UnknownInstance: The provider is not registered.
+            Invalid: The provider is ambiguous, or has no connection to the registry.
+        """
         self._cut(provider)
         await self.settle()
 
     async def kill(self, provider: Provider) -> None:
-        """Close a provider's connection, as if its process had been killed."""
+        """Simulate a killed provider by closing its connection and keeping it from reconnecting.
+
+        All instances of the provider's client are evicted once the clock passes their grace period.
+
+        Args:
+            provider: The instance id, URL or ``host:port`` of the provider, or its registration or
+                ``ServiceProvider``.
+
+        Raises:
+            UnknownInstance: The provider is not registered.
+            Invalid: The provider is ambiguous, or has no connection to the registry.
+        """
         self._cut(provider).break_off()
         await asyncio.sleep(0)
         await self.settle()
 
     async def revive(self, provider: Provider) -> None:
-        """Let a provider that was silenced or killed reach the registry again."""
+        """Let a silenced or killed provider reconnect.
+
+        This does not wait for the provider to register again. Use ``wait_for`` for that.
+
+        Args:
+            provider: The instance id, URL or ``host:port`` of the provider, or its registration or
+                ``ServiceProvider``.
+
+        Raises:
+            UnknownInstance: The provider is not currently silenced or killed.
+        """
         for connection, (cut, records) in list(self._cuts.items()):
             if any(_is_meant(record, provider) for record in records):
                 del self._cuts[connection]
                 cut.end()
                 return
-        raise UnknownInstance(f"{_shown(provider)} was neither silenced nor killed")
+        raise UnknownInstance(f"The provider {_shown(provider)} was neither silenced nor killed.")
 
     def _cut(self, provider: Provider) -> Cut:
         connection = self._connection_of(provider)
         if connection in self._cuts:
             return self._cuts[connection][0]
         session = self._node.catalog.sessions.find(connection.handler.session)
-        assert session is not None, "it was found by its session"
+        assert session is not None, "A provider's connection must have a session."
         cut = Cut(connection, lambda: self._node.revision)
         self._cuts[connection] = cut, self._node.catalog.held(session)
         return cut
@@ -187,27 +235,42 @@ class RegistryController:
         found = [record for record in self._records() if _is_meant(record, provider)]
         if not found:
             there = ", ".join(_described(record) for record in self._records()) or "nobody"
-            raise UnknownInstance(f"{_shown(provider)} is not registered; registered are: {there}")
+            raise UnknownInstance(
+                f"The provider {_shown(provider)} is not registered. Registered instances: {there}."
+            )
         sessions = {record.session for record in found}
         if len(sessions) > 1:
             there = ", ".join(_described(record) for record in found)
-            raise Invalid(f"provider: {_shown(provider)} may be any of {there}", field="provider")
+            raise Invalid(
+                f"The provider {_shown(provider)} is ambiguous. Specify one of these "
+                f"instances: {there}.",
+                field="provider",
+            )
         held = self._node.sessions.find(sessions.pop())
         connection = None if held is None else held.connection
         if not isinstance(connection, NativeConnection):
             raise Invalid(
-                f"provider: {_shown(provider)} is not kept alive by a connection: let its lease "
-                "end, or deregister it",
+                f"The provider {_shown(provider)} has no connection to the registry. Let its "
+                "lease expire, or deregister it.",
                 field="provider",
             )
         return connection
 
-    # Looking
+    # Inspection
 
     async def instances(
         self, service: str, health: HealthFilter = "resolvable"
     ) -> list[InstanceView]:
-        """List what a consumer would be told of a service, or with ``any`` all of it."""
+        """Return the instances of a service.
+
+        Args:
+            service: The service name.
+            health: The health state to match. The default, "resolvable", returns the instances that
+                a consumer would use. "any" returns all.
+
+        Returns:
+            The matching instances, with their health.
+        """
         return [instance_view(record) for record in self._select(service, health)]
 
     def _select(self, service: str, health: HealthFilter = "resolvable") -> list[Record]:
@@ -215,9 +278,15 @@ class RegistryController:
         return records
 
     async def wait_for(self, service: str, instances: int, *, timeout: float = WAIT_S) -> None:
-        """Wait until a service has so many usable instances; ``AssertionError`` if it never has.
+        """Wait until a service has an exact number of usable instances.
 
-        ``timeout`` is in seconds of real time.
+        Args:
+            service: The service name.
+            instances: The expected number of instances.
+            timeout: The maximum time to wait, in seconds of real time.
+
+        Raises:
+            AssertionError: The service did not reach the expected number in time.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -234,7 +303,11 @@ class RegistryController:
         await self.settle()
 
     async def open_http(self) -> str:
-        """Open the HTTP API, if it is not open, and return its address, as ``host:port``."""
+        """Start the HTTP API if it is not running yet.
+
+        Returns:
+            The address of the HTTP API, as ``host:port``.
+        """
         if not self._server.http_address:
             await self._server.open_http(0)
         return self._server.http_address
@@ -243,10 +316,10 @@ class RegistryController:
         for name in self._node.catalog.service_names():
             yield from (self._node.catalog.service(name) or {}).values()
 
-    # The end
+    # Teardown
 
     async def hang_up(self) -> None:
-        """Close every connection: the test is over."""
+        """Close all connections at the end of a test."""
         self._native.shut()
         for cut, _ in self._cuts.values():
             cut.end()

@@ -1,8 +1,7 @@
-"""Cuts a connection without either end noticing: what a hung process looks like to a registry.
+"""Simulates a hung client by partitioning its connection without either side noticing.
 
-The client's end now talks to a stub that answers its pings and acknowledges all that it writes;
-otherwise the client would notice, and connect again.  The registry's end gets a transport that
-drops what is written: nothing comes from the client any more, and nothing reaches it.
+The client is connected to a stub that responds to pings and acknowledges all writes, so that it
+does not reconnect. The registry gets a transport that discards its output and never receives data.
 """
 
 import asyncio
@@ -18,11 +17,11 @@ from waypost.errors import ProtocolViolation
 
 
 class Cut:
-    """One connection, cut."""
+    """A partitioned client connection."""
 
     def __init__(self, connection: NativeConnection, revision: Callable[[], int]) -> None:
         transport = connection.transport
-        assert transport is not None, "a connection that is gone cannot be cut"
+        assert transport is not None, "Only an open connection can be partitioned."
         self._transport = transport
         self._null_transport = _NullTransport(connection)
         connection.transport = self._null_transport
@@ -30,19 +29,19 @@ class Cut:
         transport.resume_reading()
 
     def break_off(self) -> None:
-        """Let the registry find the connection closed."""
+        """Close the registry's side of the connection."""
         self._null_transport.abort()
 
     def end(self) -> None:
-        """Let both ends find it closed: the client comes back if it can."""
+        """Close both sides of the connection, so that the client reconnects."""
         self._null_transport.abort()
         self._transport.abort()
 
 
 class _Acknowledger(asyncio.Protocol):
-    """Acknowledges what a client writes, without doing it.
+    """A stub server that acknowledges writes without applying them.
 
-    Its answers name the registry's revision, because a client ignores older ones.
+    Its responses carry the registry's current revision, because clients ignore older revisions.
     """
 
     def __init__(self, transport: asyncio.Transport, revision: Callable[[], int]) -> None:
@@ -56,7 +55,7 @@ class _Acknowledger(asyncio.Protocol):
         try:
             for frame in self._reader.feed(data):
                 self._respond(*frame)
-        except (ProtocolViolation, msgspec.MsgspecError):  # it was cut within a frame
+        except (ProtocolViolation, msgspec.MsgspecError):  # The partition began mid-frame.
             self._reader = None
 
     def _respond(self, kind: int, frame_id: int, body: bytes) -> None:
@@ -69,7 +68,7 @@ class _Acknowledger(asyncio.Protocol):
 
 
 class _NullTransport(asyncio.Transport):
-    """Drops what is written."""
+    """A transport that discards all writes."""
 
     def __init__(self, connection: NativeConnection) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The registry that a test controls, in two forms: for blocking code, and to await.
+"""The blocking and asyncio interfaces to a test registry.
 
 Both run the methods of ``RegistryController`` on the registry's own event loop, so the registry
 keeps running while a test blocks.
@@ -19,7 +19,7 @@ _Method = Callable[Concatenate[RegistryController, _P], Coroutine[Any, Any, _T]]
 
 
 class _Running:
-    """A registry on its thread, until it is stopped."""
+    """A registry that runs on a background thread until ``stop`` is called."""
 
     def __init__(self) -> None:
         clock = FakeClock()
@@ -42,7 +42,7 @@ class _Controls:
 
 
 def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
-    """Make a verb that blocks until it is done."""
+    """Wrap a controller method as a blocking method."""
 
     @wraps(method)
     def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -62,7 +62,7 @@ def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[_Controls, _P], _
 def _awaited(
     method: _Method[_P, _T],
 ) -> Callable[Concatenate[_Controls, _P], Coroutine[Any, Any, _T]]:
-    """Make a verb that is awaited."""
+    """Wrap a controller method so that it can be awaited from any event loop."""
 
     @wraps(method)
     async def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -74,18 +74,25 @@ def _awaited(
 
 
 class Clock(_Controls):
-    """The time of a registry in a test: it stands still until it is moved."""
+    """The clock of a test registry, which only moves when ``advance`` is called."""
 
     advance = _blocking(RegistryController.advance)
 
 
 class TemporaryRegistry(_Controls):
-    """A registry in memory, for one test."""
+    """An in-memory registry for one blocking test.
+
+    Get it from the ``waypost_registry`` fixture or from ``with waypost.testing.registry()``. Except
+    for ``stop``, its methods raise ``RuntimeError`` inside a running event loop.
+
+    Attributes:
+        address: The address that clients connect to, as ``host:port``.
+        clock: The registry's clock, which only moves when the test advances it.
+    """
 
     def __init__(self, running: _Running) -> None:
         super().__init__(running)
         self.address = running.thread.server.native_address
-        """Where clients connect, as ``host:port``."""
         self.clock = Clock(running)
 
     _open_http = _blocking(RegistryController.open_http)
@@ -98,27 +105,34 @@ class TemporaryRegistry(_Controls):
 
     @property
     def http_address(self) -> str:
-        """Where its HTTP API is, as ``host:port``; opened when first asked for."""
+        """The address of the HTTP API, as ``host:port``. The API starts on first access."""
         return self._open_http()
 
     def stop(self) -> None:
-        """Stop as a registry that crashed.  Stopping twice does nothing."""
+        """Stop the registry abruptly, as if it had crashed. Stopping twice has no effect."""
         self._running.stop()
 
 
 class AsyncClock(_Controls):
-    """The time of a registry in a test: it stands still until it is moved."""
+    """The clock of a test registry, which only moves when ``advance`` is called."""
 
     advance = _awaited(RegistryController.advance)
 
 
 class AsyncTemporaryRegistry(_Controls):
-    """A registry in memory, for one test that is a coroutine."""
+    """An in-memory registry for one asyncio test.
+
+    Get it from the ``waypost_async_registry`` fixture or from ``async with
+    waypost.testing.registry()``.
+
+    Attributes:
+        address: The address that clients connect to, as ``host:port``.
+        clock: The registry's clock, which only moves when the test advances it.
+    """
 
     def __init__(self, running: _Running) -> None:
         super().__init__(running)
         self.address = running.thread.server.native_address
-        """Where clients connect, as ``host:port``."""
         self.clock = AsyncClock(running)
 
     open_http = _awaited(RegistryController.open_http)
@@ -130,7 +144,7 @@ class AsyncTemporaryRegistry(_Controls):
     revive = _awaited(RegistryController.revive)
 
     async def stop(self) -> None:
-        """Stop as a registry that crashed.  Stopping twice does nothing."""
+        """Stop the registry abruptly, as if it had crashed. Stopping twice has no effect."""
         await asyncio.to_thread(self._running.stop)
 
 
@@ -140,7 +154,11 @@ def as_async(registry: TemporaryRegistry) -> AsyncTemporaryRegistry:
 
 
 class RegistryContext:
-    """A registry that is not started yet: use it in ``with`` or in ``async with``."""
+    """A context manager that starts a test registry on entry and stops it on exit.
+
+    ``with`` yields a ``TemporaryRegistry``, and ``async with`` yields an
+    ``AsyncTemporaryRegistry``.
+    """
 
     def __init__(self) -> None:
         self._running: _Running | None = None

@@ -1,7 +1,7 @@
-"""The pytest plugin: a registry of its own for each test that asks for one.
+"""A pytest plugin with fixtures that give each test its own registry.
 
-Loaded by every run of pytest wherever Waypost is installed: what is heavy is imported by the
-fixture, and nothing else is done to a run.
+pytest loads this plugin in every run if Waypost is installed. It therefore only defines fixtures,
+and defers expensive imports until a fixture is used.
 """
 
 from collections.abc import Iterator
@@ -19,9 +19,17 @@ __all__ = ["waypost_async_registry", "waypost_registry"]
 def waypost_registry(
     monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> "Iterator[TemporaryRegistry]":
-    """A registry for this test alone, at ``$WAYPOST``, on a clock that the test moves.
+    """Run an in-memory registry with a manual clock for one test.
 
-    What clients keep for a later start goes to a temporary directory instead of ``~/.cache``.
+    The fixture points ``$WAYPOST`` at the registry, and ``$XDG_CACHE_HOME`` at a temporary
+    directory so that clients do not write to ``~/.cache``.
+
+    Args:
+        monkeypatch: The pytest fixture that sets the environment variables.
+        tmp_path_factory: The pytest fixture that creates the cache directory.
+
+    Yields:
+        The running registry.
     """
     from waypost._client.extras import server_problem
     from waypost.integrations._outbound.balancer import close_shared_clients
@@ -32,7 +40,7 @@ def waypost_registry(
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))
-        close_shared_clients()  # an HTTP client of a module may have called another registry
+        close_shared_clients()  # A module-level HTTP client may have used another registry.
         yield temporary
         close_shared_clients()
 
@@ -41,7 +49,14 @@ def waypost_registry(
 # async fixtures declared in their own way. The registry has its own thread, and needs no loop.
 @pytest.fixture
 def waypost_async_registry(waypost_registry: "TemporaryRegistry") -> "AsyncTemporaryRegistry":
-    """Provide the registry of ``waypost_registry`` to an asyncio test, with methods to await."""
+    """Provide the registry of ``waypost_registry`` to an asyncio test.
+
+    Args:
+        waypost_registry: The fixture that runs the registry.
+
+    Returns:
+        The same registry, with awaitable methods.
+    """
     from waypost.testing._registry import as_async
 
     return as_async(waypost_registry)

@@ -1,6 +1,7 @@
-"""Keeps a server registered from inside: what the hooks for all servers share.
+"""Shared code for the hooks that register a server from within its own process.
 
-``server_registration`` is the life of the instance.  It finds its port by ``own_address``, shares
-the instance with other ``workers``, and reports what a ``load_meter`` measures.  ``stop_signal``
-holds back the server's shutdown until it is drained.
+``server_registration`` manages the lifecycle of the instance. It finds the port with
+``own_address``, shares the instance between processes with ``workers``, and reports the load
+measured by ``load_meter``. ``stop_signal`` delays the server's shutdown until the instance is
+drained.
 """

@@ -1,4 +1,7 @@
-"""Counts the requests of one process, each until its answer begins: a long stream is not slow."""
+"""Measures the request load of one process.
+
+A request is timed only until its response starts, so that a long stream does not count as slow.
+"""
 
 import os
 import threading
@@ -8,12 +11,12 @@ from waypost.model import LoadReport
 
 
 class LoadMeter:
-    """Any number of threads may use it."""
+    """A thread-safe counter of requests and their total duration."""
 
     def __init__(self) -> None:
         self.completed = self.failed = self._open = 0
         self._open_s = 0.0
-        """The times of all ends, less those of all beginnings."""
+        """The sum of all end times minus the sum of all start times."""
         self._reported = 0, 0
         self._lock = threading.Lock()
 
@@ -30,8 +33,8 @@ class LoadMeter:
             self.failed += not ok
 
     def take(self, service: str, instance_id: str) -> LoadReport | None:
-        """What has happened since the last report; None if nothing has."""
-        # Without the lock, which a gunicorn master must not hold when it forks.
+        """Return the load since the previous report, or None if the process was idle."""
+        # Check without the lock, because a gunicorn master must not hold it when it forks.
         if not self._open and self._reported == (self.completed, self.failed):
             return None
         with self._lock:

@@ -1,4 +1,4 @@
-"""Wraps an application of ASGI or WSGI: measures its requests, and answers ``own_address``."""
+"""ASGI and WSGI wrappers that measure requests and respond to ``own_address`` probes."""
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
@@ -17,7 +17,7 @@ class _MeasuredApp:
         self._app, self._meter = app, meter
 
     def __getattr__(self, name: str) -> Any:
-        """It takes the application's name, so ``@app.get`` and ``app.state`` must go on working."""
+        """Forward attributes to the application, so that ``@app.get`` and ``app.state`` work."""
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self._app, name)
@@ -58,7 +58,7 @@ class MeasuredAsgi(_MeasuredApp):
     def __init__(
         self, app: Any, meter: LoadMeter, started: Callable[[], None], stopping: Step | None = None
     ) -> None:
-        """``started`` comes after the application's startup, ``stopping`` before its shutdown."""
+        """Wrap an application. ``started`` runs after startup, and ``stopping`` before shutdown."""
         super().__init__(app, meter)
         self._started, self._stopping = started, stopping
         self._lacks_startup = True
@@ -79,7 +79,8 @@ class MeasuredAsgi(_MeasuredApp):
         if self._lacks_startup:
             self._lacks_startup = False
             log.warning(
-                "this server is not registered, because it has not completed ASGI's lifespan"
+                "This server is not registered, because ASGI lifespan startup has not completed. "
+                "Enable lifespan events in the server."
             )
         is_open = True
 
@@ -99,7 +100,7 @@ class MeasuredAsgi(_MeasuredApp):
                 self._meter.end(False)
 
     async def _lifespan(self, scope: Any, receive: Any, send: Any) -> None:
-        """Pass the protocol through, or speak it for an application that does not, like Django."""
+        """Forward lifespan events, or handle them if the application (such as Django) does not."""
         seen: list[str] = []
 
         async def receive_noted() -> Any:
@@ -111,7 +112,9 @@ class MeasuredAsgi(_MeasuredApp):
 
         async def send_noted(message: Any) -> None:
             if not message["type"].startswith("lifespan."):
-                raise NotImplementedError("the application answers a lifespan as if it were HTTP")
+                raise NotImplementedError(
+                    "The application sent an HTTP response to a lifespan event."
+                )
             if message["type"] == "lifespan.startup.complete":
                 self._lacks_startup = False
                 self._started()

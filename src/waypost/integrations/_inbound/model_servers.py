@@ -1,4 +1,4 @@
-"""Reports the load of vLLM or SGLang, which is read from their metrics."""
+"""Reports the load of a vLLM or SGLang server by scraping its Prometheus metrics."""
 
 import asyncio
 import logging
@@ -14,6 +14,7 @@ from waypost.model import Instance, LoadReport
 log = logging.getLogger("waypost.integrations")
 
 SCRAPE_S: Final = 0.25
+"""The scrape interval. It is short enough to track queue lengths without burdening the server."""
 _OPEN: Final = re.compile(
     r"^(?:vllm[:_]num_requests_(?:waiting|running)|sglang[:_]num_(?:queue|running)_reqs)"
     r"(?:\{.*\})? (\d+(?:\.\d+)?(?:e[+-]?\d+)?)",
@@ -22,13 +23,13 @@ _OPEN: Final = re.compile(
 
 
 def open_requests(metrics: str) -> float | None:
-    """How many run or wait, over all engines; None if these are no model server's metrics."""
+    """Return the total of running and queued requests, or None if these metrics are missing."""
     found = _OPEN.findall(metrics)
     return sum(map(float, found)) if found else None
 
 
 async def report_model_load(registry: Registry, instance: Instance, url: str) -> None:
-    """Report until this is cancelled.  ``url`` may be a path of the instance."""
+    """Scrape ``url`` and report the load until canceled. A path is relative to the instance."""
     if url.startswith("/"):
         url = f"http://{join_host_port(instance.host, instance.port)}{url}"
     latest: LoadReport | None = None
@@ -39,7 +40,7 @@ async def report_model_load(registry: Registry, instance: Instance, url: str) ->
     ):
         tasks.create_task(registry.report_load(lambda: latest))
         while True:
-            count, why = None, "it has no metrics of vLLM, or of SGLang with --enable-metrics"
+            count, why = None, "no vLLM or SGLang metrics found (SGLang needs --enable-metrics)"
             try:
                 count = open_requests((await client.get(url)).text)
             except (httpx2.HTTPError, httpx2.InvalidURL) as error:
@@ -48,5 +49,5 @@ async def report_model_load(registry: Registry, instance: Instance, url: str) ->
                 None if count is None else LoadReport(instance.service, instance.id, open=count)
             )
             if latest is None and why != warned:
-                log.warning("no load is read from %s: %s", url, warned := why)
+                log.warning("Cannot read the load from %s: %s", url, warned := why)
             await asyncio.sleep(SCRAPE_S)

@@ -1,7 +1,8 @@
-"""Finds where an application is served, whatever its server, and knows that it really answers.
+"""Finds the address at which an application is served, and verifies that it responds.
 
-No server tells the application its port.  The process may listen on several, such as one for
-metrics, so each is sent a request that only the hook around the application answers.
+Servers do not pass their port to the application, and a process may listen on several ports, such
+as a metrics port. Each port is therefore probed with a request that only Waypost's application
+wrapper responds to.
 """
 
 import os
@@ -21,20 +22,21 @@ _PROBE: Final = (
     f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
 )
 _PROBE_S: Final = 1.0
+"""The timeout of one probe. Probes are local and are repeated, so it can be short."""
 _DESCRIPTORS: Final = Path("/dev/fd")
-"""Lists the open files of this process. Windows has no equivalent."""
+"""The directory that lists this process's file descriptors. Windows has no equivalent."""
 
 
 class Listening(NamedTuple):
     host: str
-    """Empty if it listens on all addresses."""
+    """The bound address, or "" if the socket listens on all addresses."""
     port: int
-    """0 for a Unix socket."""
+    """The bound port, or 0 for a Unix socket."""
     is_tls: bool = False
 
     @staticmethod
     def at(name: Any, is_tls: bool = False) -> "Listening":
-        """``name`` is what ``getsockname`` returns."""
+        """Convert a socket address as returned by ``getsockname``."""
         if isinstance(name, str | bytes):
             return Listening("", 0)
         return Listening("" if name[0] in EVERYWHERE else name[0], name[1], is_tls)
@@ -42,21 +44,21 @@ class Listening(NamedTuple):
 
 class AddressSearch:
     def __init__(self, port: int | None) -> None:
-        """If the user has named the ``port``, it is enough that it listens."""
+        """Prepare a search. If ``port`` is given, it only has to be listening, and is not probed."""
         self._port = port
         self._foreign_addresses: set[object] = set()
 
     def __call__(self) -> Listening | None:
-        """Look once.  This blocks."""
+        """Search once, blocking, and return the application's address or None."""
         if not _DESCRIPTORS.is_dir():
             return Listening("", self._port) if self._port and _accepts(self._port) else None
-        names = sorted(_listening_sockets().values(), key=str)  # all workers must find the same
+        names = sorted(_listening_sockets().values(), key=str)  # All workers must agree.
         for found in map(Listening.at, names):
             if self._port is not None and found.port in (self._port, 0):
                 return found
         for name in names:
             if Listening.at(name).port and name not in self._foreign_addresses:
-                with suppress(TimeoutError):  # it listens, and does not accept yet
+                with suppress(TimeoutError):  # The socket listens, but does not accept yet.
                     for is_tls in (False, True):
                         if _is_ours(name, is_tls):
                             return Listening.at(name, is_tls)
@@ -65,7 +67,10 @@ class AddressSearch:
 
 
 def has_unaccepted_connections() -> bool:
-    """A server that stops resets them, and their callers cannot know that nothing was done."""
+    """Return True if a listening socket of this process has connections in its backlog.
+
+    Stopping the server would reset them, and their clients could not know that a retry is safe.
+    """
     if not _DESCRIPTORS.is_dir():
         return False
     waiting = select.poll()
@@ -79,8 +84,8 @@ def _listening_sockets() -> dict[int, Any]:
     for descriptor in map(int, os.listdir(_DESCRIPTORS)):  # noqa: PTH208
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-                # With this flag Python leaves the socket's mode alone, whatever its default
-                # timeout.
+                # SOCK_NONBLOCK keeps Python from changing the socket's blocking mode, even if a
+                # default timeout is set.
                 kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
                 borrowed = socket.socket(type=kind, fileno=descriptor)
                 try:
@@ -92,7 +97,7 @@ def _listening_sockets() -> dict[int, Any]:
 
 
 def _accepts(port: int) -> bool:
-    """Return whether a server on this machine accepts connections on the port."""
+    """Return True if a server on this machine accepts connections on the port."""
     for host in ("127.0.0.1", "::1", socket.gethostname()):
         with suppress(OSError), socket.create_connection((host, port), _PROBE_S):
             return True
@@ -106,7 +111,8 @@ def _is_ours(name: Any, is_tls: bool) -> bool:
             connection = stack.enter_context(socket.create_connection((host, name[1]), _PROBE_S))
             if is_tls:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # it is us
+                # Our own server.
+                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
                 connection = stack.enter_context(context.wrap_socket(connection))
             connection.sendall(_PROBE)
             lines = stack.enter_context(connection.makefile("rb"))

@@ -1,9 +1,10 @@
-"""The instance of a server: registered once it answers, and drained before it stops answering.
+"""Registers a server once it responds, and drains it before it shuts down.
 
-A worker cannot tell whether its whole server stops, or only it is replaced.  So it waits a moment:
-if other workers still serve then, it hands the instance over, and otherwise it drains it.
+A stopping worker cannot know whether the whole server is stopping or only that worker is being
+replaced, so it waits briefly. If other workers are still serving, it hands the instance over to
+them. Otherwise, it drains the instance.
 
-The server comes first.  Nothing here keeps it from starting, or for long from stopping.
+Registration problems never prevent the server from starting, and delay its shutdown only briefly.
 """
 
 import asyncio
@@ -37,21 +38,28 @@ from waypost.model import LoadReport, validate_service
 log = logging.getLogger("waypost.integrations")
 
 LOOK_S: Final = 0.05
+"""The polling interval for the port and the other workers. It adds little to startup and handover.
+"""
 SIGNALS_APART_S: Final = 0.5
-"""Workers that are told to stop within this time stop together."""
+"""Workers that stop within this time of each other are assumed to be shutting down together.
+
+A server signals all of its workers in quick succession, so half a second is enough.
+"""
 RESPONSE_TIMEOUT_S: Final = 1.5
+"""How long a stopping worker waits for the registry or another worker, so that exit stays fast."""
 DRAIN_S: Final = 5.0
-"""Consumers confirm a drain within milliseconds, so this only limits the wait for a hung one."""
+"""The default drain deadline. Consumers confirm within milliseconds unless they hang."""
 LINGER_S: Final = 0.5
-"""Long enough for requests that were sent just before the drain to arrive."""
+"""The default time to keep serving after a drain, so that requests already sent can arrive."""
 SEARCH_S: Final = 30.0
+"""How long to search for the port before logging a warning. It allows for a slow startup."""
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 registered_by_master: Final[set[str]] = set()
-"""The services that gunicorn's master registers, so that a hook in the application does not."""
+"""The services that the gunicorn master registers. Hooks in the application skip them."""
 
 
 class ServerRegistration:
-    """One process's part in it, on a thread of its own."""
+    """Manages a server's registration from one of its processes, on a background thread."""
 
     def __init__(self, name: str, meter: LoadMeter | None, options: HookOptions) -> None:
         self.name, self._service = name, validate_service(name)
@@ -61,7 +69,11 @@ class ServerRegistration:
         drain: float = details.pop("drain", DRAIN_S)
         linger: float = details.pop("linger", LINGER_S)
         if drain < 0 or linger < 0:
-            raise Invalid("drain, linger: one is negative: give seconds, or 0", field="drain")
+            raise Invalid(
+                "The drain and linger options must not be negative. Pass a number of "
+                "seconds, or 0.",
+                field="drain",
+            )
         self.details = details
         consumer_name.served.append(self._service)
         self._meter, self._address = meter, registry
@@ -72,7 +84,7 @@ class ServerRegistration:
         self._registration: Registration | None = None
         self._instance_id = ""
         self.on_look: Callable[[], None] = lambda: None
-        """Called again and again while the server answers."""
+        """A callback that runs periodically while the server is serving."""
 
     @property
     def is_running(self) -> bool:
@@ -85,7 +97,7 @@ class ServerRegistration:
         program: asyncio.AbstractEventLoop | None = None,
         is_worker: bool = False,
     ) -> None:
-        """Register as soon as ``find`` says where the server answers, or without it at once."""
+        """Register once ``find`` returns the server's address, or immediately if it is None."""
         options = self._options()
         if options is None or self.is_running:
             return
@@ -101,7 +113,10 @@ class ServerRegistration:
         self._thread.start()
 
     def stop(self, *, drain: bool) -> None:
-        """Block until this process may stop.  ``drain`` says that it still answers until then."""
+        """Block until the instance is drained, handed over or deregistered.
+
+        Set ``drain`` if the server keeps serving requests during this call.
+        """
         if self._thread is not None and self.is_running:
             if not self._stopping.is_set():
                 self._drains = drain
@@ -109,18 +124,18 @@ class ServerRegistration:
             self._thread.join(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
 
     def report_only(self) -> None:
-        """Report the load of this process for the ``id`` that another one registers."""
+        """Report this process's load for an instance that another process registers."""
         self._instance_id = self.details["id"]
         if (options := self._options()) is not None:
             registry = Registry(open_core(options))
             client_loop_of(registry).submit(registry.report_load(self._measure))
 
     def _options(self) -> ConnectOptions | None:
-        """None if there is no registry to tell."""
+        """Return the connection options, or None if the address is static or invalid."""
         try:
             options = connect_options(self._address)
         except Invalid as error:
-            log.error("%s serves, and is not registered: %s", self.name, error)
+            log.error("%s is running but could not be registered. %s", self.name, error)
             return None
         return options if options.static is None else None
 
@@ -134,8 +149,8 @@ class ServerRegistration:
                 return found
             if pause_s == LOOK_S and monotonic() > warns_s:
                 log.warning(
-                    "%s is not registered, because no port of this process answers for it yet: "
-                    "if one should, name it with port=",
+                    "%s is not registered yet, because the application does not respond on any "
+                    "port of this process. If it is already serving, pass its port with port=.",
                     self.name,
                 )
                 pause_s = 1.0
@@ -152,9 +167,9 @@ class ServerRegistration:
                 self._stopping.wait(LOOK_S)
             may_go_on = self._leave(registry, found, workers)
         except WaypostError as error:
-            log.error("%s serves, and is not registered: %s", self.name, error)
+            log.error("%s is running but could not be registered. %s", self.name, error)
         finally:
-            with suppress(WaypostError):  # the process is ending, and has closed it
+            with suppress(WaypostError):  # The client may already be closed at exit.
                 core = core_of(registry)
                 client_loop_of(core).wait(core.disconnect() if may_go_on else core.close())
             workers.close()
@@ -185,7 +200,7 @@ class ServerRegistration:
         return details
 
     def _leave(self, registry: Registry, found: Listening, workers: SoleWorker) -> bool:
-        """Drain the instance or hand it over.  Returns whether another worker may go on with it."""
+        """Drain or hand over the instance. Return True if another worker may take it over."""
         is_last = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * self._drains)
         if not is_last:
             if self._registration is not None:
@@ -195,16 +210,16 @@ class ServerRegistration:
                     lambda: workers.read() != own or not workers.others_serve(), RESPONSE_TIMEOUT_S
                 )
             return True
-        if not self._drains:  # as after its last allowed request: its server starts the next one
+        if not self._drains:  # The server may be recycling this worker, as with max_requests.
             return isinstance(workers, SupervisedWorker)
-        # The others wait here until the registrar has drained it.
+        # The other workers wait here until the registrar has drained the instance.
         longest_s = self._drain_s + self._linger_s + RESPONSE_TIMEOUT_S
         if _comes_true(workers.become_registrar, longest_s) and workers.read() is not None:
             self._keep_registered(registry, found, workers)
             workers.note(None)
             ends_s = monotonic() + self._drain_s + self._linger_s
             client_loop_of(registry).wait(self._drain(registry))
-            sleep(self._linger_s)  # for the calls that are on their way
+            sleep(self._linger_s)  # Wait for requests that are already in transit.
             _comes_true(lambda: not has_unaccepted_connections(), ends_s - monotonic())
         return False
 
@@ -215,7 +230,9 @@ class ServerRegistration:
                 await registry.status()
             await self._registration.drain(self._drain_s)
         except (TimeoutError, WaypostError) as error:
-            log.warning("%s was not drained: %s", self.name, str(error) or "no registry answers")
+            log.warning(
+                "Could not drain %s. %s", self.name, str(error) or "The registry did not respond."
+            )
 
 
 def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:

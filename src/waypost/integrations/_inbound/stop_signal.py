@@ -1,9 +1,11 @@
-"""Holds back a server's SIGTERM until its instance is drained.
+"""Delays a server's handling of SIGTERM until its instance is drained.
 
-Servers stop accepting before they run an application's shutdown code, so that is too late.  They
-hear of the signal in three ways: by ``signal.signal`` (uvicorn, gunicorn, granian with WSGI), by a
-handler of the event loop (granian, hypercorn without workers), or by an event of their parent
-(hypercorn's workers).
+Servers stop accepting connections before they run the application's shutdown code, which is too
+late to drain. They receive the signal in one of three ways:
+
+- through ``signal.signal`` (uvicorn, gunicorn, and granian with WSGI),
+- through an event loop handler (granian, and hypercorn without workers), or
+- through an event that the parent process sets (hypercorn workers).
 """
 
 import asyncio
@@ -18,7 +20,10 @@ from typing import Any
 
 
 class StopSignal:
-    """Calls ``drain`` on another thread first.  A second SIGTERM does not wait for it."""
+    """Intercepts SIGTERM, runs ``drain`` on another thread, and then forwards the signal.
+
+    A second SIGTERM is forwarded immediately.
+    """
 
     def __init__(self, drain: Callable[[], None]) -> None:
         self._drain = drain
@@ -30,7 +35,7 @@ class StopSignal:
         return self._has_begun or signal.getsignal(signal.SIGTERM) == self._installed
 
     def hold(self) -> None:
-        """Get in front of the handler that the server has now.  Only the main thread can."""
+        """Install a handler in front of the server's handler. This only works on the main thread."""
         if threading.current_thread() is not threading.main_thread() or self.is_held:
             return
         theirs = signal.getsignal(signal.SIGTERM)
@@ -46,8 +51,9 @@ class StopSignal:
                 signal.raise_signal(number)
 
         if "sighandler" in name or "noop" in name:
-            # A loop does not give its handler away, and SIGINT means the same to these servers.
-            with suppress(RuntimeError):  # it does not run yet
+            # An event loop does not expose its handler, so forward SIGINT, which these servers
+            # treat the same as SIGTERM.
+            with suppress(RuntimeError):  # The loop may not be running yet.
                 asyncio.get_running_loop().add_signal_handler(
                     signal.SIGTERM, self._begin, signal.SIGINT
                 )
@@ -57,12 +63,12 @@ class StopSignal:
             self._installed = on_signal
 
     def hold_hypercorn(self) -> None:
-        """Get in front of what its workers poll.  They look it up after they import the app."""
+        """Patch the shutdown check that hypercorn workers look up after importing the app."""
         module: Any = sys.modules.get("hypercorn.asyncio.run")
         if not hasattr(module, "check_multiprocess_shutdown_event"):
             return
 
-        _under_hypercorn.append(self)  # an application may have several names
+        _under_hypercorn.append(self)  # An application may be registered under several names.
 
         async def until_drained(event: Any, sleep: Callable[[float], Awaitable[None]]) -> None:
             while not all(each._is_drained for each in _under_hypercorn):
@@ -89,8 +95,8 @@ _under_hypercorn: list[StopSignal] = []
 
 
 def signal_main_thread(number: int) -> None:
-    """A signal to the process may reach another thread, and leave the main one asleep."""
+    """Send a signal to the main thread, which a process-wide signal might not wake."""
     if hasattr(signal, "pthread_kill"):
         signal.pthread_kill(threading.main_thread().ident or 0, number)
-    elif number:  # Windows, where 0 is not a valid signal
+    elif number:  # On Windows, 0 is not a valid signal.
         signal.raise_signal(number)

@@ -1,8 +1,8 @@
-"""Lets the workers of one server share one instance, by locks on a file.
+"""Lets the workers of a server share one instance, coordinated through file locks.
 
-Every worker that serves holds a shared lock.  One of them, the *registrar*, holds an exclusive
-lock, keeps the instance registered, and notes it in the file.  The kernel releases the locks of a
-worker that dies, so another one goes on with the same instance.
+Every serving worker holds a shared lock. One worker, the *registrar*, also holds an exclusive lock,
+keeps the instance registered, and records it in the file. If the registrar dies, the kernel
+releases its locks, and another worker takes over the same instance.
 """
 
 import errno
@@ -22,19 +22,20 @@ import msgspec
 log = logging.getLogger("waypost.integrations")
 
 _SERVING, _REGISTRAR = 0, 1
-"""The bytes that are locked."""
+"""The offsets of the two bytes that serve as locks."""
 _NOTE_BYTES: Final = 256
+"""The fixed size of the record in the file, which fits the longest id and two integers."""
 
 
 class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     id: str
     incarnation: int
     registrar: int
-    """The id of its process."""
+    """The process id of the registrar."""
 
 
 class SoleWorker:
-    """A process that has its instance to itself."""
+    """A process that does not share its instance with other workers."""
 
     instance: SharedInstance | None = None
 
@@ -48,7 +49,7 @@ class SoleWorker:
         return True
 
     def others_serve(self) -> bool:
-        """Stop counting as one that serves, and tell whether any other does."""
+        """Mark this worker as no longer serving. Return True if another worker is still serving."""
         return False
 
     def resign(self) -> None:
@@ -59,17 +60,19 @@ class SoleWorker:
 
 
 class SupervisedWorker(SoleWorker):
-    """One of the processes that a server starts and replaces."""
+    """One of several worker processes that a server starts and replaces."""
 
     def __init__(self, path: Path) -> None:
-        import fcntl  # not at the top, because Windows imports this module too
+        import fcntl  # Imported here because Windows lacks fcntl.
 
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         status = os.fstat(self._file)
         if status.st_uid != os.geteuid() or status.st_nlink > 1:
             self.close()
-            raise PermissionError(errno.EACCES, "somebody else has made it", str(path))
+            raise PermissionError(
+                errno.EACCES, "The file belongs to another user or has hard links", str(path)
+            )
         fcntl.lockf(self._file, fcntl.LOCK_SH, 1, _SERVING)
 
     def read(self) -> SharedInstance | None:
@@ -114,11 +117,11 @@ class SupervisedWorker(SoleWorker):
 
 
 def join_workers(service: str, port: int) -> SoleWorker:
-    """Count this process among those of its server."""
+    """Join the group of workers that serve ``service`` on ``port`` for the same parent."""
     parent = multiprocessing.parent_process()
     if parent is None and "gunicorn.arbiter" not in sys.modules:
         return SoleWorker()
-    if find_spec("fcntl") is None:  # Windows has no shared locks, so each worker registers itself
+    if find_spec("fcntl") is None:  # Windows has no shared locks, so each worker registers itself.
         return SoleWorker()
     server = (
         os.uname().nodename,
@@ -129,12 +132,15 @@ def join_workers(service: str, port: int) -> SoleWorker:
     )
     name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
     try:
-        memory = "/dev/shm"  # which a container with a read-only root has, too
+        memory = "/dev/shm"  # Writable even in containers with a read-only root.
         return SupervisedWorker(
             Path(memory if os.access(memory, os.W_OK) else tempfile.gettempdir(), name)
         )
     except OSError as error:
         log.warning(
-            "each worker of %s registers by itself, for lack of a shared file: %s", service, error
+            "Each worker of %s will register separately, because the shared lock file is "
+            "unavailable: %s",
+            service,
+            error,
         )
         return SoleWorker()

@@ -1,6 +1,6 @@
-"""Calls by the name of a service: the decisions that the adapters of all client libraries share.
+"""Load-balancing and retry logic that the adapters for all client libraries share.
 
-``balancer`` has the settings, and finds the ``route`` to a service.  ``balanced_call`` makes the
-attempts of one call, and ``call_report`` explains them.  An adapter, such as ``waypost.requests``,
-only says how a request is sent to one instance, and what its library's errors mean.
+``balancer`` holds the settings and finds the ``route`` to a service. ``balanced_call`` runs the
+attempts of one call, and ``call_report`` records them. An adapter, such as ``waypost.requests``,
+only sends a request to one instance and classifies its library's errors.
 """

@@ -1,11 +1,14 @@
-"""One call by name: picks an instance, sends, learns from the result, and retries on another.
+"""Runs one call to a service, including instance selection, retries and hedging.
 
-Invariants: a call that is not idempotent is retried only if nothing was sent. Every attempt that
-begins is ended. The call returns the response of its last attempt, or raises the library's error.
-An instance whose attempt was cut short for a hedge is retried if no other instance responds.
+Invariants:
 
-A call runs this code with cold caches, where each function costs a microsecond.  So the path of a
-first attempt that succeeds has few of them.
+- A call that is not idempotent is retried only if nothing was sent.
+- Every attempt that is started is also ended.
+- The call returns the response of its last attempt, or raises the library's error.
+- An instance whose attempt was aborted for a hedge is retried if no other instance responds.
+
+This code runs with cold CPU caches, where each function call costs about a microsecond. The path of
+a successful first attempt therefore makes few calls.
 """
 
 import asyncio
@@ -34,11 +37,19 @@ from waypost.integrations._outbound.route import Route
 
 FAILING_STATUSES: Final = frozenset((500, 502, 503, 504))
 CONNECT_S: Final = 2.0
-"""How long a connection may take while there is another instance.  It allows for one lost SYN."""
+"""The connect timeout while other instances remain to be tried. It allows for one lost SYN."""
 WRITE_PATIENCE: Final = 10
-"""Hedge a write this many times later, as its first attempt may land after the next write."""
+"""The factor by which the hedge delay is longer for writes.
+
+Writes are hedged reluctantly, because the first attempt could be applied after a later write.
+"""
 UNSENT_MAX: Final = 10
+"""The maximum number of failed connection attempts per call.
+
+These attempts put no load on an instance, so the limit is higher than ``max_attempts``.
+"""
 _SHORTEST_S: Final = 0.001
+"""The minimum attempt timeout. Libraries reject a timeout of 0 or treat it as non-blocking."""
 
 FailureKind = Literal["connect", "reset", "timeout", "server_error", "response", "client_error"]
 """The cause of an exception, which decides whether the call is retried.
@@ -54,10 +65,10 @@ _R = TypeVar("_R")
 
 
 class BalancedCall(ABC, Generic[_R]):
-    """The decisions of one call, whose answer is an ``_R``."""
+    """The retry and hedging logic of one call, whose response has the type ``_R``."""
 
     status_field = ""
-    """Where an answer has its HTTP status; empty if every answer is a success."""
+    """The response attribute that holds the HTTP status, or "" if every response is a success."""
     _unsent = 0
     _has_timed_out = False
     _cut_short: Endpoint | None = None
@@ -70,7 +81,7 @@ class BalancedCall(ABC, Generic[_R]):
         is_read: bool,
         timeout_s: float | None = None,
     ) -> None:
-        """``timeout_s`` is for all attempts together, if the library has such a thing."""
+        """Start a call. ``timeout_s`` is the library's total timeout for all attempts, if any."""
         self.router = router
         self.route = route
         self.is_idempotent = is_idempotent
@@ -100,7 +111,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     @abstractmethod
     def no_instance(self, why: str) -> Exception:
-        """The library's error for a host that cannot be reached."""
+        """Build the library's connection error, for a service without an available instance."""
 
     def name_of(self, error: BaseException) -> str:
         return type(error).__name__
@@ -123,7 +134,7 @@ class BalancedCall(ABC, Generic[_R]):
         return len(self.route.service.pool.endpoints) > len(self.tried)
 
     def limit_s(self) -> float:
-        """How long the next attempt may take; infinite if only the library's own timeouts count."""
+        """Return the time limit of the next attempt, or infinity to use the library's timeouts."""
         return max(
             min(self.router.attempt_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S
         )
@@ -147,13 +158,13 @@ class BalancedCall(ABC, Generic[_R]):
             report.error, report.seconds = error, elapsed_s
 
     def release(self, started: StartedCall, error: str) -> None:
-        """End an attempt that says nothing about its instance."""
+        """End an attempt without counting it for or against the instance."""
         started.service.release(started)
         if self._report is not None:
             self._attempt_reports[started].error = error
 
     def after_response(self, started: StartedCall, response: _R) -> Endpoint | None:
-        """End an attempt, and return the instance for the next one if there is to be one."""
+        """End an attempt that got a response. Return the instance to retry on, or None."""
         status = self.status_field and getattr(response, self.status_field)
         if status not in FAILING_STATUSES:
             endpoint, now_s = started.endpoint, monotonic()
@@ -169,7 +180,10 @@ class BalancedCall(ABC, Generic[_R]):
     def after_error(
         self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
     ) -> Endpoint | None:
-        """End an attempt that raised. ``is_hedge`` means that its timeout was shortened."""
+        """End an attempt that raised. Return the instance to retry on, or None.
+
+        ``is_hedge`` means that the attempt's timeout was shortened to the hedge delay.
+        """
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
             return None
@@ -183,24 +197,26 @@ class BalancedCall(ABC, Generic[_R]):
         self.end(started, False, self.name_of(error))
         if failure == "timeout" and is_hedge:
             self._cut_short = started.endpoint
-            self.route.take_retry()  # it was cut short, so it is tried again in any case
+            self.route.take_retry()  # We aborted the attempt, so retry even without budget.
             return self._untried() or started.endpoint
-        if failure == "timeout" and self._cut_short is not None:  # so the first may not have hung
+        if failure == "timeout" and self._cut_short is not None:  # All instances may be slow.
             self.route.note_time(monotonic() - self._began_s)
             self._cut_short = None
-        # A connection that was kept may have been closed just now, and a new one would work.
+        # The server may have just closed a keep-alive connection, so a new connection could work.
         same = started.endpoint if failure == "reset" and len(self.tried) == 1 else None
         endpoint = self.another(failure, same)
         if endpoint is None:
-            error.add_note(f"Waypost tried {', '.join(self.tried)} of {started.service.name}.")
+            error.add_note(
+                f"Waypost tried these instances of {started.service.name}: {', '.join(self.tried)}."
+            )
         return endpoint
 
     def another(self, failure: FailureKind, otherwise: Endpoint | None = None) -> Endpoint | None:
-        """Return the instance for one more attempt, or None."""
+        """Return the instance for another attempt, or None if the call must not be retried."""
         is_sent = failure != "connect"
         self._unsent += not is_sent
         if is_sent and not self.is_idempotent:
-            why = "it may not be sent twice"
+            why = "the request is not idempotent"
         elif (
             len(self.tried) - self._unsent >= self.router.max_attempts or self._unsent >= UNSENT_MAX
         ):
@@ -208,13 +224,13 @@ class BalancedCall(ABC, Generic[_R]):
         elif monotonic() + _SHORTEST_S >= self.ends_s or (
             failure == "timeout" and self._has_timed_out
         ):
-            why = "its time is over"
+            why = "the call timed out"
         elif (endpoint := self._untried() or otherwise) is None:
             why = "there is no other instance"
         elif is_sent and not self._was_ejected() and not self.route.take_retry():
-            why = "the retry budget is used up"
+            why = "the retry budget is exhausted"
         else:
-            # The library's timeout is what its user means to wait, so it is granted only twice.
+            # The library's timeout is how long the user expects to wait, so retry it only once.
             self._has_timed_out |= failure == "timeout" and self.router.attempt_timeout_s is None
             return endpoint
         if self._report is not None:
@@ -223,7 +239,10 @@ class BalancedCall(ABC, Generic[_R]):
         return endpoint
 
     def _was_ejected(self) -> bool:
-        """To move calls away from an outlier adds no load, so the budget is not for that."""
+        """Return True if the last instance tried has since been ejected, suspected or removed.
+
+        Moving calls away from such an instance adds no load, so it is exempt from the retry budget.
+        """
         endpoint = self.route.service.pool.find(self.tried[-1])
         return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
 
@@ -237,12 +256,12 @@ class BalancedCall(ABC, Generic[_R]):
         if (report := self._report) is not None:
             report.seconds = monotonic() - self._began_s
             has_failed = all(each.error for each in report.attempts)
-            report.gave_up = (report.gave_up or "its caller has ended it") if has_failed else ""
+            report.gave_up = (report.gave_up or "the caller ended the call") if has_failed else ""
             publish(report)
 
 
 class SyncCall(BalancedCall[_R]):
-    """A call that blocks.  It cannot wait for two instances, so a hedge gives up the first."""
+    """A blocking call. It cannot wait for two instances, so a hedge aborts the first attempt."""
 
     may_cut_short = True
 
@@ -338,7 +357,7 @@ class AsyncCall(BalancedCall[_R]):
                 self._run_attempts(endpoint, self.limit_s()), context=self._context
             )
             self._hedge.add_done_callback(self._interrupt_waiter)
-        elif len(self.tried) == 1:  # the budget may allow it in a moment
+        elif len(self.tried) == 1:  # The retry budget may allow a hedge shortly.
             self._timer.due[self._begin_hedge] = monotonic() + 0.25
 
     def _interrupt_waiter(self, hedge: "asyncio.Task[_R]") -> None:
@@ -352,11 +371,11 @@ class AsyncCall(BalancedCall[_R]):
         return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
-        """Choose between the outcome of the caller's own attempts and that of the hedge."""
+        """Return the better outcome of the original attempts and the hedge, and discard the other."""
         waiter, self._waiter = self._waiter, None
         assert waiter is not None
         is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)
-        if self._has_hedge_won:  # as in asyncio.timeout, the cancellation may be only ours
+        if self._has_hedge_won:  # Undo our own cancellation, as asyncio.timeout does.
             is_cancelled &= waiter.uncancel() > 0
         is_final = is_cancelled or self._is_good(own)
         if is_final:
@@ -382,5 +401,5 @@ def _outcome(task: "asyncio.Task[_R]") -> _R | BaseException:
 
 
 def shorter(timeout_s: float | None, limit_s: float) -> float | None:
-    """The shorter of a library's timeout, where None is none, and a limit of ours."""
+    """Return the smaller of a library timeout and ``limit_s``. None means no timeout."""
     return limit_s if limit_s < (inf if timeout_s is None else timeout_s) else timeout_s

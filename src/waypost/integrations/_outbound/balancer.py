@@ -1,4 +1,4 @@
-"""The settings of calls by name, and which hosts are the names of services."""
+"""Load-balancing settings, and the rules that decide which host names refer to services."""
 
 import asyncio
 import os
@@ -24,16 +24,25 @@ from waypost.integrations._outbound.route import Route, is_machine
 SUFFIX: Final = ".waypost"
 SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
 IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
-"""RFC 9110, section 9.2.2."""
+"""The idempotent HTTP methods, as defined in RFC 9110, section 9.2.2."""
 _SINGLE_LABEL: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}")
 _MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
-"""``orders.b`` or ``orders.team-a.west``.  Two or three letters may be a country or ``com``: with a
-site called ``eu``, whoever may register ``europa`` would get the calls for ``europa.eu``."""
+"""Matches hosts that may end in a site name, such as ``orders.b`` or ``orders.team-a.west``.
+
+Suffixes of two or three letters are excluded, because they may be top-level domains. Otherwise,
+with a site named ``eu``, a service named ``europa`` could hijack the calls to ``europa.eu``.
+"""
 _SITE_NAMES_WAIT_S: Final = 2.0
+"""How long the first call waits for the site names. It is short because the host may be external.
+"""
 
 
 class Balancer:
-    """How calls choose an instance, and when they try another.  Every adapter takes one."""
+    """The load-balancing, retry and hedging settings for calls to services.
+
+    Pass a balancer to any client integration, such as ``waypost.httpx.Transport``. Several clients
+    can share one balancer.
+    """
 
     def __init__(
         self,
@@ -52,21 +61,36 @@ class Balancer:
         version: str = "",
         meta: Mapping[str, str] | None = None,
     ) -> None:
-        """All times are seconds.  Raises ``Invalid``, and connects only with the first call.
+        """Create a balancer. It connects to the registry when the first call is made.
 
-        ``registry`` is a client or an address, by default ``$WAYPOST``.
+        Args:
+            registry: A client, or the address or connection string of a registry. Defaults to
+                ``$WAYPOST``.
+            policy: The load-balancing policy: "least_response_time" (the default), "random",
+                "round_robin" or "weighted".
+            max_attempts: The maximum number of times that a request is sent. Attempts that fail to
+                connect do not count.
+            attempt_timeout: How long each attempt waits for its response to start, in seconds. By
+                default, only the library's own timeouts apply.
+            deadline: The time limit for a call including all of its attempts, in seconds.
+            hedge: How long an idempotent call waits before it is also sent to a second instance, in
+                seconds. Blocking clients abort the first attempt at that point. The default is
+                twice the slowest recent response time but at least 1 second, and ten times as long
+                for writes. ``math.inf`` disables hedging.
+            idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
+                /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
+            services: If set, only these hosts and hosts that end in ".waypost" are treated as
+                services. By default, any host without a dot or a port may also be a service.
+            near: The zone to prefer. Defaults to ``$WAYPOST_ZONE``.
+            panic: If True, also call critical instances when more than half of the instances are
+                critical.
+            tags: Only call instances that have all of these tags.
+            version: Only call instances with this version.
+            meta: Only call instances whose metadata contains all of these pairs.
 
-        A call is sent to at most ``max_attempts`` instances. ``attempt_timeout`` limits how long
-        each may take to begin its response, and ``deadline`` limits the whole call. An idempotent
-        call without a response after ``hedge`` is sent to a second instance. By default that is
-        twice the slowest recent response time, at least a second, and ten times that for a write.
-        ``math.inf`` disables hedging.
-
-        ``idempotent`` has patterns of further calls that may be sent twice: ``"POST /search*"``
-        for HTTP, ``"/shop.Orders/Get*"`` for gRPC, ``"*"`` for all.  With ``services``, only these
-        hosts and those that end in ``.waypost`` are looked up in the registry.
-
-        The others are those of ``Registry.service``.
+        Raises:
+            Invalid: The policy is unknown, a number is not positive, or a single string was passed
+                instead of a list.
         """
         validate_policy(policy)
         numbers = {
@@ -78,13 +102,16 @@ class Balancer:
         for field, number in numbers.items():
             if number is not None and (isinstance(number, bool) or not number > 0):
                 raise Invalid(
-                    f"{field}: {number} is no number above 0: give one, or leave it out",
+                    f"The {field} option must be a number greater than 0, not {number}. Omit it "
+                    "to use the default.",
                     field=field,
                 )
         lists: dict[str, object] = {"idempotent": idempotent, "services": services, "tags": tags}
         for field, given in lists.items():
             if isinstance(given, str | bool):
-                raise Invalid(f"{field}: {given!r} is no list: give a list of strings", field=field)
+                raise Invalid(
+                    f"The {field} option must be a list of strings, not {given!r}.", field=field
+                )
         self._router = CallRouter(
             registry,
             max_attempts=max_attempts,
@@ -124,7 +151,7 @@ class CallRouter:
         services: Collection[str] | None,
         view: dict[str, Any],
     ) -> None:
-        """``view`` has the keyword arguments for ``ClientCore.service``."""
+        """Store the settings. ``view`` holds the keyword arguments for ``ClientCore.service``."""
         self.max_attempts, self.hedge_s = max_attempts, hedge_s
         self.attempt_timeout_s, self.deadline_s = attempt_timeout_s, deadline_s
         self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
@@ -132,7 +159,7 @@ class CallRouter:
         self._services = services and {name.lower() for name in services}
         self._view = view
         self.routes: dict[str, Route] = {}
-        """By host, for those that have had an instance."""
+        """The routes by host name, for services that have had at least one instance."""
         _shared.routers.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -143,7 +170,7 @@ class CallRouter:
         _shared.routers.add(self)
 
     def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:
-        """Whether an HTTP request may be sent twice, if its body allows that."""
+        """Return True if the method, path or headers make an HTTP request safe to retry."""
         return (
             method in IDEMPOTENT_METHODS
             or self.is_idempotent(f"{method} {target.partition('?')[0]}") is not None
@@ -151,9 +178,9 @@ class CallRouter:
         )
 
     def find(self, host: str) -> Route | None:
-        """Return the route for the host of a URL without a port; None if it is no service.
+        """Return the route for a URL host without a port, or None if the host is not a service.
 
-        The first call for a host blocks until the registry has answered.
+        The first call for a host blocks until the registry has responded.
         """
         if route := self.routes.get(host):
             return route
@@ -164,7 +191,7 @@ class CallRouter:
         return self._decide(host, route)
 
     async def find_async(self, host: str) -> Route | None:
-        """The same without blocking the event loop."""
+        """Return the route for a host like ``find``, but without blocking the event loop."""
         if route := self.routes.get(host):
             return route
         if not (route := self._candidate(host)):
@@ -176,7 +203,7 @@ class CallRouter:
         return self._decide(host, route)
 
     def route_to(self, name: str) -> Route:
-        """Return the route to a service, of which nothing may be known yet."""
+        """Return the route to a service, without waiting for its instances to load."""
         return _shared.route(self._client().service(name, **self._view))
 
     def _client(self) -> ClientCore:
@@ -193,7 +220,10 @@ class CallRouter:
         return names is None or found[1] in names
 
     def _find_at_site(self, host: str) -> Route | None:
-        """A name that the system's resolver knows is never taken for a service.  This blocks."""
+        """Return the route for a host with a site suffix, unless the host resolves in DNS.
+
+        This method blocks.
+        """
         client = self._client()
         if client.site_names is None:
             client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
@@ -213,7 +243,7 @@ class CallRouter:
         )
 
     def _for_resolver(self, host: str) -> str:
-        """A single label may also be a machine, or a container beside this one."""
+        """Return the host if it could also be a machine or container name, and "" otherwise."""
         return host if self._services is None and not host.endswith(SUFFIX) else ""
 
     def _decide(self, host: str, route: Route) -> Route | None:
@@ -228,7 +258,7 @@ def _must_look(route: Route) -> bool:
 
 
 class _SharedClients:
-    """One client for each registry, so that a short-lived HTTP client loses nothing."""
+    """The process-wide registry clients and routes, which outlive short-lived HTTP clients."""
 
     def __init__(self) -> None:
         self.routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()
@@ -255,7 +285,7 @@ class _SharedClients:
             return self._routes[service]
 
     def close(self) -> None:
-        """Close the clients.  The next call reads ``$WAYPOST`` again."""
+        """Close the shared clients. The next call reads ``$WAYPOST`` again."""
         clients = self._clients
         self.forget()
         for client in clients.values():

@@ -1,6 +1,7 @@
-"""Explains calls: which instances were there, which were tried, and what came of it.
+"""Reports that show which instances a call considered and tried, and with which outcome.
 
-A report lists every instance, so it is only made while somebody wants it.
+A report lists every instance, so reports are built only for ``explain``, observers and debug
+logging.
 """
 
 import logging
@@ -17,40 +18,58 @@ log = logging.getLogger("waypost.integrations")
 
 
 class AttemptReport(msgspec.Struct):
-    """One attempt of a call."""
+    """The report of one attempt of a call.
+
+    Attributes:
+        choice: The chosen instance, and the candidates that the policy considered.
+        error: The failing status, the name of the exception, or "abandoned". It is empty if the
+            attempt succeeded.
+        seconds: The duration of the attempt.
+    """
 
     choice: Choice
     error: str = "abandoned"
-    """A status or the type of an exception; empty if the instance answered without failing."""
     seconds: float = 0.0
 
 
 class CallReport(msgspec.Struct):
-    """One call."""
+    """The report of one call to a service. ``str(report)`` formats it for display.
+
+    Attributes:
+        service: The service name.
+        attempts: The attempts, in the order in which they started.
+        seconds: The duration of the whole call.
+        gave_up: The reason why a failed call was not retried again, or "" if the call succeeded.
+    """
 
     service: str
     attempts: list[AttemptReport] = []
     seconds: float = 0.0
     gave_up: str = ""
-    """Why there was no further attempt; empty if the call succeeded."""
 
     def __str__(self) -> str:
-        lines = [f"{self.service}, {self.seconds * 1000:.1f} ms: {self.gave_up or 'answered'}"]
+        lines = [f"{self.service}, {self.seconds * 1000:.1f} ms: {self.gave_up or 'succeeded'}"]
         lines += [
-            f"  {each.error or 'answered'} after {each.seconds * 1000:.1f} ms: {each.choice}"
+            f"  {each.error or 'succeeded'} after {each.seconds * 1000:.1f} ms: {each.choice}"
             for each in self.attempts
         ]
         return "\n".join(lines)
 
 
 observers: Final[list[Callable[[CallReport], None]]] = []
-"""Each is told of every call of this process."""
+"""Callbacks that receive the report of every call in this process."""
 collected: Final[ContextVar[tuple[list[CallReport], ...]]] = ContextVar("explain", default=())
 
 
 @contextmanager
 def explain() -> Generator[list[CallReport]]:
-    """Collect a report of each call that this thread or task makes in the ``with`` block."""
+    """Collect reports of the calls that the current thread or task makes in a ``with`` block.
+
+    This covers calls through the client integrations and ``ServiceConsumer``.
+
+    Yields:
+        A list to which a ``CallReport`` is appended as each call finishes.
+    """
     reports: list[CallReport] = []
     token = collected.set((*collected.get(), reports))
     try:

@@ -1,7 +1,7 @@
-"""One timer for the hedges of all calls on an event loop.
+"""A shared timer for the hedges of many calls on one event loop.
 
-Almost every call ends long before its hedge is due, and a timer of its own would cost it more than
-all other decisions together.
+Almost every call finishes long before its hedge is due, and a timer per call would cost more than
+the rest of the balancing logic combined.
 """
 
 import asyncio
@@ -16,7 +16,8 @@ class HedgeTimer:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.due: dict[Callable[[], None], float] = {}
-        """Whoever adds a time before ``wakes_s`` calls ``wake_at``."""
+        """The due time of each callback. Call ``wake_at`` after adding a time before ``wakes_s``.
+        """
         self.wakes_s = inf
         self._handle: asyncio.TimerHandle | None = None
 

@@ -1,7 +1,8 @@
-"""The transports for httpx and for httpx2, which have the same interface and unrelated classes.
+"""Transports for httpx and httpx2, which have the same interface but unrelated classes.
 
-The client keeps the URL with the service's name, so cookies, redirects and ``Host`` follow from it.
-A short answer to an idempotent call is read here, so that it can be repeated if it breaks off.
+The client only sees the URL with the service name, so cookies, redirects and the ``Host`` header
+use that name. Small responses to idempotent requests are read eagerly, so that a truncated body can
+be retried.
 """
 
 import ssl
@@ -33,6 +34,8 @@ from waypost.integrations._outbound.route import Route
 from waypost.model import Instance
 
 READ_AHEAD_BYTES: Final = 1 << 20
+"""The largest response body that is read eagerly. Larger bodies are streamed to limit memory use.
+"""
 _OF_TLS: Final = ("verify", "cert", "trust_env")
 _OF_CLIENTS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
 
@@ -41,6 +44,21 @@ class TransportOptions(TypedDict, total=False):
     """The keyword arguments of ``HTTPTransport`` in httpx and httpx2.
 
     ``limits`` and ``proxy`` take classes of either library, so they are typed as ``Any``.
+
+    Attributes:
+        verify: An SSL context, the path of a CA bundle, or False to skip certificate verification.
+            Certificates are verified against the service name.
+        cert: The client certificate, optionally with its key file and password.
+        trust_env: Whether to use environment variables, such as those for proxies.
+        http1: Whether to allow HTTP/1.1.
+        http2: Whether to allow HTTP/2.
+        limits: The connection pool limits, which apply to each instance separately.
+        proxy: The proxy for hosts that are not services. Instances are always called directly,
+            regardless of this option and the environment.
+        uds: The path of a Unix socket to connect to instead of the host.
+        local_address: The local IP address to connect from.
+        retries: How often the library retries a failed connection to the same address.
+        socket_options: Options to set on each new socket.
     """
 
     verify: ssl.SSLContext | str | bool
@@ -57,7 +75,7 @@ class TransportOptions(TypedDict, total=False):
 
 
 class _InstanceUrl:
-    """A URL with an instance's address.  To parse a real one would add a fifth to a call."""
+    """A copy of a URL with an instance's address. Parsing a new URL would slow a call by 20%."""
 
     host, raw_host, port = "", b"", 0
 
@@ -67,7 +85,7 @@ class _InstanceUrl:
 
 
 class _HeldBody:
-    """A body that the caller reads.  Until it is closed, its instance keeps its connections."""
+    """A streamed response body, which keeps its instance's connection pool open until closed."""
 
     def __init__(self, stream: Any, started: StartedCall) -> None:
         self._stream = stream
@@ -95,7 +113,7 @@ class _HeldBody:
 
 
 class HttpxLibrary:
-    """The module ``httpx`` or ``httpx2``, with our subclasses of its classes."""
+    """The ``httpx`` or ``httpx2`` module, together with subclasses of its URL and stream types."""
 
     def __init__(self, module: Any) -> None:
         self.module = module
@@ -105,7 +123,7 @@ class HttpxLibrary:
 
 
 class TransportState(msgspec.Struct, frozen=True):
-    """The parts of a transport that its calls use."""
+    """The transport state that is shared with its calls."""
 
     library: HttpxLibrary
     router: CallRouter
@@ -115,7 +133,7 @@ class TransportState(msgspec.Struct, frozen=True):
 class _AnyTransport:
     _library: ClassVar[HttpxLibrary]
     _prefix: ClassVar[str]
-    """What the names of the library's classes begin with."""
+    """The prefix of the library's class names, either "" or "Async"."""
 
     def __init_subclass__(cls, library: Any = None) -> None:
         if library is not None:
@@ -124,15 +142,20 @@ class _AnyTransport:
     def __init__(
         self, balancer: Balancer | None = None, **options: Unpack[TransportOptions]
     ) -> None:
-        """``options`` are those of the library's own transport, such as ``verify`` and ``http2``.
+        """Create a transport.
 
-        Give them here, because a client with a transport ignores its own.  ``limits`` are for each
-        instance.  ``proxy``, and the proxies of the environment, are only for other hosts.
+        Args:
+            balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses
+                the registry in ``$WAYPOST``.
+            **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
+                ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``,
+                ``local_address``, ``retries`` and ``socket_options``. Pass them here, because a
+                client with a custom transport ignores its own. See ``TransportOptions``.
         """
         self._router = router_of(balancer)
         module = self._library.module
         tls = {name: value for name, value in options.items() if name in _OF_TLS}
-        # One context for all instances, because it takes 80 ms to make one.
+        # Share one SSL context among all instances, because creating one takes about 80 ms.
         self._options: dict[str, Any] = {
             **options,
             "verify": module.create_ssl_context(**tls),
@@ -150,7 +173,7 @@ class _AnyTransport:
         return getattr(self._library.module, f"{self._prefix}Client")(**options)
 
     def _for_other_host(self, url: Any) -> Any:
-        """What a client without this transport would use: only a client reads ``NO_PROXY``."""
+        """Return the transport that a plain client would use, which honors ``NO_PROXY``."""
         transport = self._plain_client._transport_for_url(url)
         return self._direct if transport is self._plain_client._transport else transport
 
@@ -174,7 +197,7 @@ class _HttpxCall(BalancedCall[Any]):
     def __init__(
         self, transport: TransportState, route: Route, request: Any, like: str = ""
     ) -> None:
-        """``like`` is the method whose rules apply, if that is not the request's own."""
+        """Start a call. ``like`` overrides the method that determines the retry rules."""
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
         is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
@@ -191,7 +214,7 @@ class _HttpxCall(BalancedCall[Any]):
         return error
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
-        """The instance's pool, and the request as it is sent there."""
+        """Return the instance's connection pool, and a copy of the request addressed to it."""
         request, name = self.request, self.request.url.host
         given = request.extensions.get("timeout", {})
         timeout = {what: shorter(given.get(what), limit_s) for what in ("read", "write", "pool")}
@@ -211,7 +234,7 @@ class _HttpxCall(BalancedCall[Any]):
         return False
 
     def hand_over(self, response: Any, sent: Any, endpoint: Endpoint) -> Any:
-        """Leave the body to the caller, with the caller's own timeout."""
+        """Return a response with an unread body, and restore the caller's read timeout."""
         sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
         response.stream = self.transport.library.body_class(
             response.stream, self.route.service.begin(endpoint)
@@ -257,6 +280,18 @@ class SyncHttpxTransport(_AnyTransport):
     _prefix = ""
 
     def handle_request(self, request: Any) -> Any:
+        """Send a request to an instance of a service, or directly to any other host.
+
+        Args:
+            request: The request. Its host may be a service name if the URL has no port.
+
+        Returns:
+            The response of the last attempt.
+
+        Raises:
+            TransportError: The last attempt got no response. This is the library's ``ConnectError``
+                if the service has no available instance.
+        """
         url = request.url
         route = None if url.port else self._router.find(url.host)
         if route is None:
@@ -266,6 +301,7 @@ class SyncHttpxTransport(_AnyTransport):
         return _SyncHttpxCall(self._state, route, request).run()
 
     def close(self) -> None:
+        """Close all connections."""
         for each in self._take_all():
             each.close()
 
@@ -274,6 +310,18 @@ class AsyncHttpxTransport(_AnyTransport):
     _prefix = "Async"
 
     async def handle_async_request(self, request: Any) -> Any:
+        """Send a request to an instance of a service, or directly to any other host.
+
+        Args:
+            request: The request. Its host may be a service name if the URL has no port.
+
+        Returns:
+            The response of the winning attempt, or of the last attempt if all failed.
+
+        Raises:
+            TransportError: The last attempt got no response. This is the library's ``ConnectError``
+                if the service has no available instance.
+        """
         url = request.url
         route = None if url.port else await self._router.find_async(url.host)
         if route is None:
@@ -286,5 +334,6 @@ class AsyncHttpxTransport(_AnyTransport):
         return await AsyncHttpxCall(self._state, route, request).run()
 
     async def aclose(self) -> None:
+        """Close all connections."""
         for each in self._take_all():
             await each.aclose()

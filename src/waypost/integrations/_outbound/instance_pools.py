@@ -1,6 +1,6 @@
-"""The connections of one client to each instance, until it has left and its last call has ended.
+"""Per-instance connection pools, kept until the instance is removed and its last call ends.
 
-A connection is for one name, because its certificate was verified for that name alone.
+Pools are also keyed by host name, because a connection's certificate is verified for one name only.
 """
 
 import threading
@@ -13,11 +13,12 @@ from waypost.balance import Endpoint
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0
+"""The minimum time between scans for unused pools, which keeps the scan off most calls."""
 _P = TypeVar("_P")
 
 
 class InstancePools(Generic[_P]):
-    """A library's pool of connections, a ``_P``, for each instance and name."""
+    """A connection pool of type ``_P`` for each instance and host name."""
 
     def __init__(self, make: Callable[[Instance], _P]) -> None:
         self._make = make
@@ -36,7 +37,7 @@ class InstancePools(Generic[_P]):
         return pool
 
     def take_unused(self) -> Sequence[_P]:
-        """Return the pools that the caller must close now."""
+        """Remove and return the pools of instances that are gone. The caller must close them."""
         if monotonic() < self._sweeps_s:
             return ()
         self._sweeps_s = monotonic() + SWEEP_S

@@ -1,8 +1,9 @@
-"""What all calls of this process to one service share: the retry budget, and when to hedge.
+"""The retry budget and hedge delay that all of a process's calls to one service share.
 
-Threads change these numbers without a lock.  A lost update only makes them a little less exact.
+Threads update these statistics without a lock, because a lost update only makes them slightly less
+accurate.
 
-Sources: Finagle's ``RetryBudget``; Dean and Barroso, The Tail at Scale (CACM 56, 2013).
+Sources: Finagle's ``RetryBudget``, and Dean and Barroso, The Tail at Scale (CACM 56, 2013).
 """
 
 import socket
@@ -15,15 +16,19 @@ from waypost.errors import WaypostError
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 
 RETRY_SHARE: Final = 0.2
+"""The allowed ratio of retries to recent calls. This is Finagle's default."""
 RETRIES_SPARE: Final = 30
+"""The retries allowed on top of ``RETRY_SHARE``, so that a client with few calls can retry too."""
 _DECAY_PER_S: Final = 0.9
-"""So the budget is about the last ten seconds."""
+"""The per-second decay of the counters, which makes the budget cover about ten seconds."""
 HEDGE_S_MIN: Final = 1.0
+"""The minimum automatic hedge delay, so that ordinary pauses do not cause duplicate requests."""
 _LOOKUP_LASTS_S: Final = 5.0
+"""How long a failed lookup is cached, so that calls to an unknown name do not all block on it."""
 
 
 def is_machine(host: str) -> bool:
-    """Whether the system's resolver knows a name.  This blocks."""
+    """Return True if the system resolver can resolve the host. This function blocks."""
     try:
         return bool(socket.getaddrinfo(host, None))
     except OSError:
@@ -31,28 +36,30 @@ def is_machine(host: str) -> bool:
 
 
 class Route:
-    """The way to one service."""
+    """The state that all calls to one service share."""
 
     def __init__(self, service: LiveService) -> None:
         self.service = service
         self.has_had_instances = False
         self.is_host = False
-        """Whether the system's resolver knows the name.  It is asked only without instances."""
+        """Whether the name resolves in DNS. This is checked only if the service has no instances.
+        """
         self.error: WaypostError | None = None
-        """Why nothing is known of the service."""
+        """The error that prevented loading the service, if any."""
         self.looks_again_s = 0.0
         self.calls = 0.0
-        """The recent ones.  Whoever adds one after ``ages_s`` calls ``age`` first."""
+        """A decaying count of recent calls. After ``ages_s``, call ``age`` before incrementing it.
+        """
         self.ages_s = monotonic() + 1
         self._retries = 0.0
         self.slowest_s = 0.0
         self.hedge_s = HEDGE_S_MIN
-        """After how long an instance probably hangs: twice the slowest recent answer."""
+        """The automatic hedge delay, which is twice the slowest recent response time."""
         self.timer: HedgeTimer | None = None
-        """That of the event loop which called last."""
+        """The hedge timer of the event loop that made the latest call."""
 
     def look(self, host: str) -> None:
-        """Wait for the registry, and ask the resolver about a ``host``, if any.  This blocks."""
+        """Block until the service is loaded, and look up ``host`` in DNS if it has no instances."""
         try:
             client_loop_of(self.service).wait(self.service.ready())
         except WaypostError as error:
@@ -65,7 +72,7 @@ class Route:
         decay = _DECAY_PER_S ** (now_s - self.ages_s + 1)
         self.calls *= decay
         self._retries *= decay
-        self.slowest_s *= 0.99  # only in seconds with calls, or a rare slow one is always hedged
+        self.slowest_s *= 0.99  # Decay only while in use, or rare slow calls are always hedged.
         self.note_time(0)
         self.ages_s = now_s + 1
 
@@ -74,7 +81,10 @@ class Route:
         self.hedge_s = max(HEDGE_S_MIN, 2 * self.slowest_s)
 
     def take_retry(self) -> bool:
-        """Whether the budget allows one more.  Without it, retries would triple an overload."""
+        """Consume one retry and return True, or return False if the budget is exhausted.
+
+        Without a budget, retries would triple the load on an overloaded service.
+        """
         is_allowed = self._retries + 1 <= RETRY_SHARE * self.calls + RETRIES_SPARE
         self._retries += is_allowed
         return is_allowed

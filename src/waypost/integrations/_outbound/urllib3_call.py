@@ -1,4 +1,4 @@
-"""What calls of urllib3 and of requests, which is built on it, have in common."""
+"""Call logic shared by the integrations for urllib3 and for requests, which is built on it."""
 
 from collections.abc import Collection
 from functools import lru_cache
@@ -12,6 +12,8 @@ from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.route import Route
 
 _SENT_AT_ONCE_BYTES: Final = 16_384
+"""The largest body that is assumed to fit the socket's send buffer, so that sending cannot block.
+"""
 _R = TypeVar("_R")
 
 
@@ -25,9 +27,9 @@ class Urllib3Call(SyncCall[_R]):
         headers: Collection[str],
         body: object,
     ) -> None:
-        # Of a generator or a file, the library would send nothing the second time, and not say so.
+        # Don't retry a generator or file body, because urllib3 would silently send an empty body.
         size = 0 if body is None else len(body) if isinstance(body, bytes | str) else inf
-        # It also keeps the connect timeout while it sends, so ours would end a slow upload.
+        # urllib3 applies the connect timeout while sending, so ours would abort a slow upload.
         self._limits_connect = size <= _SENT_AT_ONCE_BYTES
         is_idempotent = size < inf and router.may_repeat(method, target, headers)
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
@@ -35,14 +37,14 @@ class Urllib3Call(SyncCall[_R]):
     def classify(self, error: Exception) -> FailureKind:
         if isinstance(error, exceptions.MaxRetryError):
             error = error.reason or error
-        if isinstance(error, exceptions.ConnectTimeoutError):  # a refused connection is one, too
+        if isinstance(error, exceptions.ConnectTimeoutError):  # This includes refused connections.
             return "connect"
         if isinstance(error, exceptions.ProtocolError | exceptions.SSLError):
             return "reset"
         return "timeout" if isinstance(error, exceptions.ReadTimeoutError) else "client_error"
 
     def timeout(self, given: Any, limit_s: float) -> Timeout:
-        """``given`` is a number, None, a pair of these, or a ``Timeout``."""
+        """Build an attempt's timeout from a number, None, a (connect, read) pair or a ``Timeout``."""
         total = None
         if isinstance(given, Timeout):
             total, given = given.total, given.clone()
@@ -52,7 +54,7 @@ class Urllib3Call(SyncCall[_R]):
         return _timeout(total, connect, read, limit_s, self._limits_connect and self.has_others)
 
 
-@lru_cache(64)  # a pool uses a copy
+@lru_cache(64)  # Sharing is safe, because pools copy the timeout.
 def _timeout(total: Any, connect: Any, read: Any, limit_s: float, limits_connect: bool) -> Timeout:
     connect = shorter(connect, min(limit_s, CONNECT_S) if limits_connect else limit_s)
     return Timeout(total, connect, shorter(read, limit_s))

@@ -1,7 +1,11 @@
-"""Lets gRPC call services by name: ``waypost.grpc.channel("orders")``, and ``waypost.grpc.aio``.
+"""Load balancing for gRPC clients, with asyncio support in ``waypost.grpc.aio``.
 
-gRPC has no hook for a balancer in Python, so these are channels with a sub-channel for each
-instance.  A call with one request and one answer is tried again; a stream stays where it began.
+Example::
+
+    stub = OrdersStub(waypost.grpc.channel("orders"))
+
+gRPC for Python does not support custom balancers, so these channels keep a subchannel for each
+instance. Unary calls can be retried, whereas a stream stays on the instance where it started.
 """
 
 from waypost.integrations.grpc import aio

@@ -1,4 +1,4 @@
-"""Keeps a ``grpc.aio`` server registered, and measures its load."""
+"""Registers a ``grpc.aio`` server and measures its load."""
 
 import asyncio
 import inspect
@@ -16,9 +16,12 @@ from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
-"""With ``-bin`` it is the trailer for gRPC's own balancers, which Python is never shown."""
+"""The trailer for ORCA load reports in text form.
+
+gRPC's own balancers use the "-bin" variant, which gRPC hides from Python clients.
+"""
 _ORCA: Final = struct.Struct("<BdBdBd")
-"""Three doubles of ``xds.data.orca.v3.OrcaLoadReport``, each after its tag: fields 1, 6 and 7."""
+"""The protobuf encoding of fields 1, 6 and 7 of ``OrcaLoadReport``, each a tag and a double."""
 
 
 async def serve(
@@ -30,18 +33,30 @@ async def serve(
     stop_grace: float = 20.0,
     **options: Unpack[ServeOptions],
 ) -> None:
-    """Start a server and register it.  On SIGTERM, SIGINT or a cancellation, drain and stop it.
+    """Start and register a server, and run it until SIGTERM, SIGINT or cancellation.
 
-    ``port`` is what ``add_insecure_port`` returned, and ``load`` one of the server's interceptors.
-    Calls under way get ``stop_grace`` seconds.  ``options`` are those of
-    ``waypost.asgi.registered``.
+    The instance is then drained, and the server is stopped.
+
+    Args:
+        server: The server, which must not have been started yet.
+        name: The service name.
+        port: The port that the server listens on, as returned by ``add_insecure_port`` or
+            ``add_secure_port``.
+        load: The server's ``LoadInterceptor``, if its load should be reported to the registry.
+        stop_grace: How long calls in progress may take to finish at shutdown, in seconds.
+        **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
+            ``Registry.register``, such as ``host`` and ``tags``. See ``ServeOptions``.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: An option is unknown.
     """
     meter = load._meter if load else None  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port})
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
     handled: list[int] = []
-    with suppress(RuntimeError, ValueError):  # only the main thread gets signals
+    with suppress(RuntimeError, ValueError):  # Only the main thread can handle signals.
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
             handled.append(number)
@@ -59,7 +74,12 @@ async def serve(
 
 
 class LoadInterceptor(grpc.aio.ServerInterceptor):
-    """Measures unary calls to ``async`` methods, for the registry and for ORCA's trailers."""
+    """A server interceptor that measures unary calls to ``async`` methods.
+
+    Add it to the server's interceptors, and pass it to ``serve`` as ``load`` to report the load to
+    the registry. It also adds ORCA load reports to the response trailers, for gRPC and Envoy
+    balancers.
+    """
 
     def __init__(self) -> None:
         self._meter = LoadMeter()
@@ -67,6 +87,15 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
         self._trailers: tuple[tuple[str, str | bytes], ...] = ()
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        """Wrap the handler of a call so that the call is measured. gRPC calls this method.
+
+        Args:
+            continuation: The function that looks up the next handler.
+            handler_call_details: The method name and metadata of the call.
+
+        Returns:
+            A measuring handler for an ``async`` unary method, and otherwise the original handler.
+        """
         handler = await continuation(handler_call_details)
         if handler is None or not inspect.iscoroutinefunction(handler.unary_unary):
             return handler
@@ -88,7 +117,7 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
         )
 
     def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
-        """The load of about the last second."""
+        """Return the ORCA trailers, which are recomputed at most once per second."""
         if not self._trailers or monotonic() - self._before[0] >= 1:
             now = monotonic(), process_time(), self._meter.completed, self._meter.failed
             seconds, *grown = (new - old for new, old in zip(now, self._before, strict=True))

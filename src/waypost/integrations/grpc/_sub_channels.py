@@ -1,4 +1,4 @@
-"""What both kinds of channels share: a sub-channel for each instance, and what a status means."""
+"""Subchannel management and status handling, shared by the blocking and asyncio channels."""
 
 import sys
 from collections.abc import Callable, Sequence
@@ -20,13 +20,13 @@ from waypost.integrations._outbound.route import Route
 from waypost.model import Instance, validate_service
 
 LOOK_S: Final = 0.05
-"""How often whoever waits for an instance looks for one."""
+"""The polling interval while waiting for an instance. A poll only reads memory, so it is cheap."""
 Options = Sequence[tuple[str, Any]]
 FAILURE_KINDS: Final[dict[StatusCode, FailureKind]] = {
     StatusCode.UNAVAILABLE: "server_error",
     StatusCode.INTERNAL: "server_error",
     StatusCode.UNKNOWN: "server_error",
-    StatusCode.CANCELLED: "reset",  # a server that stops says so
+    StatusCode.CANCELLED: "reset",  # A server that is shutting down cancels its calls.
     StatusCode.DEADLINE_EXCEEDED: "timeout",
 }
 
@@ -38,7 +38,7 @@ class SubChannel:
 
 
 class NamedChannel:
-    """A channel to a service.  ``api`` is the module ``grpc`` or ``grpc.aio``."""
+    """A channel to a service. ``api`` is either the ``grpc`` or the ``grpc.aio`` module."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class NamedChannel:
         self.is_closed = False
         authority = ".".join(reversed(self.name.split("/")))
         settings = {
-            # Otherwise a restarted instance inherits the backoff of the one that had its address.
+            # Without a local pool, a restarted instance would inherit the backoff of its address.
             "grpc.use_local_subchannel_pool": 1,
             "grpc.max_reconnect_backoff_ms": 1_000,
             "grpc.enable_http_proxy": 0,
@@ -73,7 +73,7 @@ class NamedChannel:
         self.method_class: Callable[..., Any]
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
-        """It is ``READY`` while the service has an instance that may be picked."""
+        """Return the connectivity state, which is ``READY`` if an instance can be picked."""
         if self.is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
         if self.router.route_to(self.name).service.pool.endpoints:
@@ -94,7 +94,7 @@ class NamedChannel:
 
 
 class NamedMethod:
-    """One method of a stub."""
+    """The callable for one RPC method of a stub."""
 
     def __init__(
         self,
@@ -111,12 +111,12 @@ class NamedMethod:
         self._arguments = path, codecs, more
 
     def at(self, route: Route, endpoint: Endpoint) -> Any:
-        """The same method of an instance's sub-channel."""
+        """Return this method's callable on the subchannel of an instance."""
         if self.channel.is_closed:
-            raise ValueError("this channel is closed: open another one")
+            raise ValueError("The channel is closed. Open a new one.")
         sub = self.channel.subs.of(route.service, endpoint)
         path, codecs, more = self._arguments
-        # By path, because interceptors and some programs make a stub for each call.
+        # Cache by path, because interceptors and some programs create a stub for every call.
         owner, method = sub.methods.get(path) or (None, None)
         if owner is not self:
             method = getattr(sub.channel, self.kind)(path, *codecs, **more)
@@ -125,7 +125,7 @@ class NamedMethod:
 
 
 def _is_declared_idempotent(path: str) -> bool:
-    """Whether its ``.proto`` has ``option idempotency_level``."""
+    """Return True if the method's ``.proto`` definition sets ``idempotency_level``."""
     if pools := sys.modules.get("google.protobuf.descriptor_pool"):
         with suppress(KeyError):
             method = pools.Default().FindMethodByName(path.lstrip("/").replace("/", "."))
@@ -146,7 +146,7 @@ class GrpcCall(BalancedCall[Any]):
     ) -> None:
         self.method, self.request, self.options = method, request, options
         super().__init__(method.channel.router, route, method.is_idempotent, True, timeout_s)
-        if method.kind != "unary_unary":  # only its caller knows how long a stream may last
+        if method.kind != "unary_unary":  # Apply only the caller's own timeout to streams.
             self.ends_s = inf if timeout_s is None else monotonic() + timeout_s
 
     @property
@@ -164,15 +164,18 @@ class GrpcCall(BalancedCall[Any]):
         return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
 
     def attempt_options(self) -> dict[str, Any]:
-        """Only the last instance is worth waiting for."""
+        """Return the call options, with ``wait_for_ready`` disabled while other instances remain."""
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
     def renew_limit(self) -> None:
         self._first_limit_s = self.limit_s()
 
     def note_error(self, error: Any, endpoint: Endpoint) -> None:
-        """Only the details tell that nothing was sent.  A server may pass on those of a call that
-        it has made itself, so they count only if the sub-channel has no connection."""
+        """Record whether an error means that the request was never sent.
+
+        Only the error details reveal this. A server may forward the details of its own downstream
+        call, so they are trusted only if the subchannel is disconnected.
+        """
         core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
         failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value
         has_failed = (
@@ -196,7 +199,7 @@ class GrpcCall(BalancedCall[Any]):
         return str(error.code().name)
 
     def open(self, method: str = "__call__") -> tuple[StartedCall, Any]:
-        """Begin the only attempt of a call that its caller drives, such as a stream."""
+        """Start a call that cannot be retried, such as a stream or a future."""
         started = None
         try:
             started = self.begin(self.first())
@@ -209,7 +212,7 @@ class GrpcCall(BalancedCall[Any]):
             raise
 
     def closed(self, started: StartedCall, code: StatusCode) -> None:
-        """End that attempt.  How long a stream has lasted says nothing about its instance."""
+        """End a call that ``open`` started. A successful call's duration is not recorded."""
         if FAILURE_KINDS.get(code) == "server_error":
             self.end(started, False, code.name)
         else:

@@ -1,4 +1,4 @@
-"""The channel for code that blocks."""
+"""The blocking gRPC channel."""
 
 import threading
 import time
@@ -32,16 +32,32 @@ def channel(
     options: Options = (),
     compression: grpc.Compression | None = None,
 ) -> grpc.Channel:
-    """Make a channel to all instances of a service, for any stub.
+    """Create a channel that balances calls over the instances of a service.
 
-    With ``credentials``, certificates are verified for ``name``.  A call's ``timeout`` is for all
-    of its attempts.  A service without an instance is the status ``UNAVAILABLE``.
+    The channel works with any generated stub. A call's ``timeout`` covers all of its attempts. If
+    the service has no instance, calls fail with the status ``UNAVAILABLE``.
+
+    Args:
+        name: The service name.
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        credentials: TLS credentials. Server certificates are verified against ``name``. None uses
+            plaintext.
+        options: gRPC channel options as key-value pairs, applied to the connection to each
+            instance.
+        compression: The default compression for calls on this channel.
+
+    Returns:
+        The channel. Close it when done, or use it in a ``with`` statement.
+
+    Raises:
+        Invalid: The service name is malformed.
     """
     return _SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
 
 
 class _NoInstanceError(grpc.RpcError):
-    """Like gRPC's own errors it is also the call that has failed, which interceptors rely on."""
+    """An error that also acts as the failed call, like gRPC's errors. Interceptors rely on this."""
 
     def __init__(self, code: grpc.StatusCode, why: str) -> None:
         super().__init__(why)
@@ -100,7 +116,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
             started, call = self.open(method)
         except _NoInstanceError as failed:
             return failed
-        # Only weakly, because gRPC cancels a stream that its caller has dropped.
+        # Use a weak reference, because gRPC cancels a stream when it is garbage collected.
         context, reference = copy_context(), weakref.ref(call)
 
         def end() -> None:

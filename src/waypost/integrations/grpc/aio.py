@@ -1,4 +1,4 @@
-"""The channel for ``grpc.aio``, and ``serve`` for its servers."""
+"""Load balancing for ``grpc.aio`` clients, and registration of ``grpc.aio`` servers."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
@@ -35,7 +35,28 @@ def channel(
     compression: grpc.Compression | None = None,
     interceptors: Sequence[grpc.aio.ClientInterceptor] | None = None,
 ) -> grpc.aio.Channel:
-    """Make a channel as ``waypost.grpc.channel`` does.  ``interceptors`` see each attempt."""
+    """Create an asyncio channel that balances calls over the instances of a service.
+
+    The channel works with any generated stub. A call's ``timeout`` covers all of its attempts. If
+    the service has no instance, calls fail with the status ``UNAVAILABLE``.
+
+    Args:
+        name: The service name.
+        balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
+            registry in ``$WAYPOST``.
+        credentials: TLS credentials. Server certificates are verified against ``name``. None uses
+            plaintext.
+        options: gRPC channel options as key-value pairs, applied to the connection to each
+            instance.
+        compression: The default compression for calls on this channel.
+        interceptors: Client interceptors, which run once for each attempt.
+
+    Returns:
+        The channel. Close it when done, or use it in ``async with``.
+
+    Raises:
+        Invalid: The service name is malformed.
+    """
     return _AioChannel(
         grpc.aio,
         name,
@@ -64,10 +85,10 @@ class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
 
 @grpc.aio.UnaryUnaryCall.register
 class _DeferredCall:
-    """What a stub returns at once, before an instance is chosen.
+    """The call object that a stub returns immediately, before an instance is picked.
 
-    If it is awaited at once, the caller's task makes the real call.  Otherwise a task of its own
-    does, which costs a tenth more.
+    If it is awaited right away, the call runs in the caller's task. Otherwise it runs in a new
+    task, which is about 10% slower.
     """
 
     def __init__(
@@ -94,7 +115,7 @@ class _DeferredCall:
             return
         if isinstance(outcome, Exception):
             self._outcome.set_exception(outcome)
-            self._outcome.exception()  # as with gRPC's own calls, it need not be asked for
+            self._outcome.exception()  # Suppress asyncio's "never retrieved" warning.
         elif isinstance(outcome, BaseException):
             self._outcome.cancel()
         else:
@@ -141,7 +162,7 @@ class _DeferredCall:
         try:
             outcome = yield from self._work.__await__()
         except BaseException as error:
-            if self._outcome.cancelled() and task is not None:  # the call was, and not the task
+            if self._outcome.cancelled() and task is not None:  # Only the call was canceled.
                 task.uncancel()
             self._end(error)
             raise
@@ -190,7 +211,7 @@ class _DeferredCall:
 @grpc.aio.StreamUnaryCall.register
 @grpc.aio.StreamStreamCall.register
 class _DeferredStream(_DeferredCall):
-    """Its task lasts as long as the stream."""
+    """A streaming call, whose background task runs until the stream ends."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -236,7 +257,7 @@ class _DeferredStream(_DeferredCall):
         await (await self._real()).write(request)
 
     async def done_writing(self) -> None:
-        with suppress(AioRpcError):  # whoever reads the answer gets it
+        with suppress(AioRpcError):  # The error is raised when the response is read.
             await (await self._real()).done_writing()
 
 
@@ -266,7 +287,7 @@ class _AioChannel(NamedChannel, grpc.aio.Channel):
         await self.wait_for_state_change(grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 
     async def close(self, grace: float | None = None) -> None:
-        for _ in range(2):  # calls that were just made get their tasks, and reach a sub-channel
+        for _ in range(2):  # Let calls that were just created start and reach a subchannel.
             await asyncio.sleep(0)
         self.is_closed = True
         await asyncio.gather(*(sub.channel.close(grace) for sub in self.subs.take_all()))
