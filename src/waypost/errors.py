@@ -257,16 +257,20 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
 """The error classes that can be sent to clients, keyed by error code."""
 
 
-def did_you_mean(given: str, known: Iterable[str]) -> str:
-    """Return the end of a message that suggests the known word nearest to the given one, if any."""
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return a sentence that suggests the closest known word, or "" if none is close.
+
+    The sentence starts with a space, so that it can be appended to another sentence.
+    """
     from difflib import get_close_matches
 
-    by_lower = {word.lower(): word for word in known}
-    near = get_close_matches(given[:80].lower(), by_lower, n=1)
-    return f": did you mean {by_lower[near[0]]!r}?" if near else ""
+    by_lower = {candidate.lower(): candidate for candidate in known}
+    matches = get_close_matches(word[:80].lower(), by_lower, n=1)
+    return f" Did you mean {by_lower[matches[0]]!r}?" if matches else ""
 
 
-def none_of(given: str, allowed: Iterable[str]) -> str:
-    """Return a message that lists the allowed values and suggests the nearest one."""
-    named = tuple(allowed)
-    return f"{given[:80]!r} is none of {', '.join(filter(None, named))}{did_you_mean(given, named)}"
+def none_of(value: str, allowed: Iterable[str]) -> str:
+    """Return full sentences that list the allowed values and suggest the closest match."""
+    choices = tuple(allowed)
+    listed = ", ".join(filter(None, choices))
+    return f"{value[:80]!r} is not one of {listed}.{did_you_mean(value, choices)}"

@@ -352,20 +352,20 @@ def validate_host(host: str) -> None:
         return
     address, _, port = host.rpartition(":")
     if "://" in host:
-        what = "is a URL. Pass the host name and the port separately."
+        problem = "is a URL. Pass the host name and the port separately."
     elif port.isdecimal() and address and (":" not in address or address.endswith("]")):
-        what = (
+        problem = (
             f"includes a port. Pass {address.strip('[]')!r} as the host, and the port separately."
         )
     elif not _HOST.fullmatch(host) or (":" in host and not _is_ipv6(host)):
-        what = (
+        problem = (
             "is not a host name or an IP address. Pass the address that consumers connect to, "
             f"without a port and with at most {HOST_CHARS_MAX} characters."
         )
     else:
         _remember(_valid_hosts, host)
         return
-    raise Invalid(f"The host {_quoted(host)} {what}", field="host")
+    raise Invalid(f"The host {_quoted(host)} {problem}", field="host")
 
 
 def _is_ipv6(host: str) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._client.failover import describe_failure
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import parse_connection_string
@@ -125,5 +126,5 @@ async def _reach(server: str) -> Connection:
         except Unauthenticated:
             raise
         except Unavailable as error:
-            failures.append(f"{address}: {error}")
-    raise Unavailable("no node could be reached (" + "; ".join(failures) + ")")
+            failures.append(describe_failure(address, error.message))
+    raise Unavailable(f"Could not reach any node ({'; '.join(failures)}).")

@@ -19,9 +19,10 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.failover import Failover
+from waypost._client.failover import Failover, describe_failure
 from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
+from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
@@ -122,7 +123,7 @@ class Channel:
         """
         while True:
             if self._is_closed:
-                raise Unavailable("this client is closed: open another one")
+                raise Unavailable(CLOSED)
             if (connection := self.connection) is not None:
                 return connection
             is_expected = insist or (patient and self._has_connected)
@@ -160,7 +161,7 @@ class Channel:
             try:
                 other = await open_connection(address, self._connect_timeout_s, self.identity)
             except WaypostError as error:
-                whys.append(f"{address}: {error}")
+                whys.append(describe_failure(address, error.message))
                 continue
             if _is_same_node(other, than):
                 other.abort("same node at a different address")
@@ -169,7 +170,7 @@ class Channel:
                 whys.append(f"{address}: the node has no leader")
             else:
                 return other
-        raise Unavailable("no other node answers: " + ("; ".join(whys) or "there is none"))
+        raise Unavailable(f"No other node is available ({'; '.join(whys) or 'none is known'}).")
 
     def saw(self, revision: Revision) -> None:
         """Record the revision of a response."""

@@ -117,11 +117,16 @@ class Failover:
 
     def whys(self) -> str:
         """Return a human-readable list of the addresses that failed, with their reasons."""
-        return "; ".join(f"{address}: {why}" for address, why in self._whys.items())
+        return "; ".join(describe_failure(address, why) for address, why in self._whys.items())
 
     def _leave(self, address: Address) -> None:
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)
+
+
+def describe_failure(address: Address, why: str) -> str:
+    """Format an address and the reason why it failed as an item of a list within a sentence."""
+    return f"{address}: {why.removesuffix('.')}"
 
 
 def _shuffled(addresses: Sequence[Address], random: Callable[[], float]) -> list[Address]:

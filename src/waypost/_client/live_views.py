@@ -247,7 +247,7 @@ class LiveView:
         if changes:
             self._saved_at = 0.0
         if self._due is None:
-            # Schedule this before waking any subscriber, so that user code sees current views.
+            # Schedule this before waking subscribers, so that user code sees current views.
             loop = asyncio.get_running_loop()
             if loop.time() < self._rests_until:
                 self._due = loop.call_at(self._rests_until, self._settle)
@@ -262,7 +262,7 @@ class LiveView:
         self._changed.clear()
 
     def settle(self, *, at_any_cost: bool = False) -> None:
-        """Run a scheduled refresh now. A throttled view refreshes only if ``at_any_cost`` is set."""
+        """Run a scheduled refresh now. A throttled view only does so with ``at_any_cost``."""
         if self._due is not None and (
             at_any_cost or asyncio.get_running_loop().time() >= self._rests_until
         ):
@@ -552,7 +552,7 @@ class ChangeQueue:
                 await self._changed.wait()
 
     def _take_in(self) -> None:
-        self.live_view.settle()  # Views must reflect a change before the reader receives it.
+        self.live_view.settle()  # Views must show a change before the reader receives it.
         self.taken.extend([self._pop() for _ in range(len(self._pending))])
 
     def _pop(self) -> Change:

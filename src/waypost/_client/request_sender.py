@@ -14,10 +14,10 @@ from typing import Final
 from waypost._client.backoff import Backoff
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
+from waypost._client.failover import describe_failure
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol import wire
-from waypost._protocol.addresses import Address
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
@@ -119,7 +119,7 @@ class RequestSender:
                         return await self._send_to_other_node(connection, kind, request)
                     except Unavailable as error:
                         refused = error
-                        tried.append(_describe_failure(connection.address, error))
+                        tried.append(describe_failure(connection.address, error.message))
                         wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
                         # A retry after a lost connection is free. It happens once per new
@@ -151,10 +151,6 @@ class RequestSender:
 
 def _encoded(request: Callable[[], object] | None) -> bytes:
     return b"" if request is None else wire.encode(request())
-
-
-def _describe_failure(address: Address, error: Unavailable) -> str:
-    return f"{address}: {error.message.removeprefix(f'{address}: ')}"
 
 
 def _after(tried: list[str], error: Unavailable) -> Unavailable:

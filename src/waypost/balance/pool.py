@@ -336,8 +336,7 @@ def validate_policy(policy: str) -> None:
     """Raise ``Invalid`` if ``policy`` is not the name of a load-balancing policy."""
     if policy not in POLICIES:
         raise Invalid(
-            f"policy: {policy!r} is not a load-balancing policy: use one of "
-            + ", ".join(POLICIES)
+            f"{policy!r} is not a load-balancing policy. Use one of {', '.join(POLICIES)}."
             + did_you_mean(policy, POLICIES),
             field="policy",
         )

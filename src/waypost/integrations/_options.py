@@ -76,6 +76,6 @@ def check_options(options: Iterable[str], known: Collection[str]) -> None:
     """Raise ``TypeError`` for an unknown keyword argument, as Python does for a plain function."""
     for name in options:
         if name not in known:
-            hint = did_you_mean(name, known) or "."
+            hint = did_you_mean(name, known)
             valid = ", ".join(sorted(option for option in known if not option.startswith("_")))
-            raise TypeError(f"Unknown option {name!r}{hint} Use one of {valid}.")
+            raise TypeError(f"Unknown option {name!r}.{hint} Use one of {valid}.")

@@ -234,16 +234,16 @@ class RegistryController:
     def _connection_of(self, provider: Provider) -> NativeConnection:
         found = [record for record in self._records() if _is_meant(record, provider)]
         if not found:
-            there = ", ".join(_described(record) for record in self._records()) or "nobody"
+            listed = ", ".join(_described(record) for record in self._records()) or "none"
             raise UnknownInstance(
-                f"The provider {_shown(provider)} is not registered. Registered instances: {there}."
+                f"The provider {_shown(provider)} is not registered. Known instances: {listed}."
             )
         sessions = {record.session for record in found}
         if len(sessions) > 1:
-            there = ", ".join(_described(record) for record in found)
+            listed = ", ".join(_described(record) for record in found)
             raise Invalid(
                 f"The provider {_shown(provider)} is ambiguous. Specify one of these "
-                f"instances: {there}.",
+                f"instances: {listed}.",
                 field="provider",
             )
         held = self._node.sessions.find(sessions.pop())
@@ -294,11 +294,11 @@ class RegistryController:
                     if len(self._select(service)) == instances:
                         break
         except TimeoutError:
-            there = [record for record in self._records() if record.instance.service == service]
+            records = [record for record in self._records() if record.instance.service == service]
+            registered = ", ".join(map(_described, records)) or "none"
             raise AssertionError(
-                f"{service} does not have {instances} usable instances after {timeout:g} s, but "
-                f"{len(self._select(service))}; registered are: "
-                + (", ".join(map(_described, there)) or "none")
+                f"Expected {instances} usable instances of {service} within {timeout:g} s, but "
+                f"found {len(self._select(service))}. Registered instances: {registered}."
             ) from None
         await self.settle()
 

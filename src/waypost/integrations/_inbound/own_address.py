@@ -44,7 +44,7 @@ class Listening(NamedTuple):
 
 class AddressSearch:
     def __init__(self, port: int | None) -> None:
-        """Prepare a search. If ``port`` is given, it only has to be listening, and is not probed."""
+        """Prepare a search. An explicit ``port`` only has to be listening, and is not probed."""
         self._port = port
         self._foreign_addresses: set[object] = set()
 

@@ -35,7 +35,7 @@ class StopSignal:
         return self._has_begun or signal.getsignal(signal.SIGTERM) == self._installed
 
     def hold(self) -> None:
-        """Install a handler in front of the server's handler. This only works on the main thread."""
+        """Install a handler ahead of the server's handler. This requires the main thread."""
         if threading.current_thread() is not threading.main_thread() or self.is_held:
             return
         theirs = signal.getsignal(signal.SIGTERM)

@@ -371,7 +371,7 @@ class AsyncCall(BalancedCall[_R]):
         return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
-        """Return the better outcome of the original attempts and the hedge, and discard the other."""
+        """Choose between the outcomes of the original attempts and the hedge."""
         waiter, self._waiter = self._waiter, None
         assert waiter is not None
         is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)

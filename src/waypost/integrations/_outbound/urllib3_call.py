@@ -44,7 +44,7 @@ class Urllib3Call(SyncCall[_R]):
         return "timeout" if isinstance(error, exceptions.ReadTimeoutError) else "client_error"
 
     def timeout(self, given: Any, limit_s: float) -> Timeout:
-        """Build an attempt's timeout from a number, None, a (connect, read) pair or a ``Timeout``."""
+        """Build a timeout from a number, None, a (connect, read) pair or a ``Timeout``."""
         total = None
         if isinstance(given, Timeout):
             total, given = given.total, given.clone()

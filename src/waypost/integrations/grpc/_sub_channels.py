@@ -164,7 +164,7 @@ class GrpcCall(BalancedCall[Any]):
         return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
 
     def attempt_options(self) -> dict[str, Any]:
-        """Return the call options, with ``wait_for_ready`` disabled while other instances remain."""
+        """Return the call options, with ``wait_for_ready`` off while other instances remain."""
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
     def renew_limit(self) -> None:
