@@ -84,6 +84,20 @@ def describe() -> Iterator[str]:
                 yield f"    {member}{_parameters(function)}"
 
 
+def functions() -> Iterator[tuple[str, Callable[..., Any]]]:
+    """Yield the public functions, methods and constructors.
+
+    Protocol methods, and constructors without a docstring, are covered by the class docstring.
+    """
+    for name, value in exports():
+        if inspect.isfunction(value):
+            yield name, value
+        elif _is_ours(value):
+            for member, function in _members(value).items():
+                if inspect.isfunction(function) and (member[0] != "_" or function.__doc__):
+                    yield f"{name}.{member}", function
+
+
 def _own_fields(cls: type) -> type:
     """Copy a class's annotations without its bases, whose own may not resolve at run time."""
     return type(

@@ -1,6 +1,7 @@
 """``import waypost`` is fast, and what it promises is there."""
 
 import ast
+import inspect
 import re
 import subprocess
 import sys
@@ -30,8 +31,7 @@ def test_the_client_needs_no_part_of_the_server(name: str) -> None:
     program = f"""if True:
         import sys, waypost
         waypost.{name}
-        server = ("registry", "cluster", "log", "doors", "storage", "standalone")
-        server = tuple("waypost." + each for each in server)
+        server = ("waypost._server", "waypost._consensus")
         print([m for m in sys.modules if m.startswith(server)])
         print([m for m in {HEAVY!r} if m in sys.modules and m not in ("asyncio", "msgspec")])
     """
@@ -71,6 +71,24 @@ def test_every_type_in_a_public_signature_is_exported() -> None:
     }
 
     assert missing == set()
+
+
+def test_public_functions_document_every_parameter() -> None:
+    """Ruff does not require docstrings in private modules, where most of the API is defined."""
+    undocumented = []
+    for name, function in public_api.functions():
+        docstring = function.__doc__ or ""
+        arguments = docstring.partition("Args:")[2]
+        if not docstring:
+            undocumented.append(name)
+        undocumented += (
+            f"{name}({parameter})"
+            for parameter in inspect.signature(function).parameters
+            if parameter != "self"
+            and not re.search(rf"^ +\**{parameter}: ", arguments, re.MULTILINE)
+        )
+
+    assert undocumented == []
 
 
 def test_every_error_that_a_server_can_send_is_exported() -> None:

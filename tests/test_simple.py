@@ -182,10 +182,10 @@ def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -
 @pytest.mark.parametrize(
     ("url", "complaint"),
     [
-        ("127.1.0.1:9001", "no scheme or no host"),
-        ("http://", "no scheme or no host"),
+        ("127.1.0.1:9001", "scheme or host is missing"),
+        ("http://", "scheme or host is missing"),
         ("http://h:99999", "out of range"),
-        ("grpc://h", "no port of its own"),
+        ("grpc://h", "no default port"),
         ("http://user:secret@h:1", "user"),
         ("http://h:1/?q=1", "query"),
         ("http://h:1/#x", "fragment"),
@@ -433,7 +433,7 @@ def test_the_plain_classes_need_no_more_than_a_name_and_a_url(
         assert consumer.start().text == "GET /"
         assert consumer.get_service_url("s15") == app.url
 
-    with ServiceConsumer(registry) as anybodys, pytest.raises(Invalid, match="which service"):
+    with ServiceConsumer(registry) as anybodys, pytest.raises(Invalid, match="No service name"):
         anybodys.get_service_url()
 
 

@@ -84,7 +84,7 @@ def test_misspelling_is_named_in_the_run_time_error(call: str, misspelled: str) 
 
 
 def test_hook_error_suggests_the_nearest_option() -> None:
-    with pytest.raises(TypeError, match="did you mean 'drain'"):
+    with pytest.raises(TypeError, match="Did you mean 'drain'"):
         waypost.asgi.registered(object(), "orders", drian=1)
 
 

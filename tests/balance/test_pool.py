@@ -112,7 +112,7 @@ def test_a_retry_never_goes_where_it_has_been(policy: str, n: int) -> None:
         assert endpoint.id not in tried
         tried.add(endpoint.id)
 
-    with pytest.raises(NoInstance, match=f"each of the {n} instances of orders"):
+    with pytest.raises(NoInstance, match=f"tried all {n} available instances of orders"):
         pool.pick_except(tried)
 
 
@@ -205,7 +205,7 @@ def test_a_pick_beside_a_change_in_another_thread_sees_one_set_or_the_other(poli
     finally:
         sys.setswitchinterval(switched_after_s)
 
-    assert picked <= {*"abcx", "no instance of orders is registered: s"}
+    assert picked <= {*"abcx", "No instance of orders is registered. S"}
 
 
 @given(st.data())
@@ -241,7 +241,7 @@ def test_a_call_can_be_finished_only_once() -> None:
     pool.start(endpoint)
     pool.finish(endpoint, 5, True)
 
-    with pytest.raises(AssertionError, match="finished twice"):
+    with pytest.raises(AssertionError, match="ended once"):
         pool.finish(endpoint, 5, True)
 
 
@@ -258,7 +258,7 @@ def test_a_call_that_was_never_made_teaches_nothing() -> None:
 def test_a_pool_that_was_told_nothing_has_nothing() -> None:
     pool = Pool("random", random=lambda: 0.0, clock=lambda: 0)
 
-    assert refusal(pool).startswith("no instance of this service is registered: start a provider")
+    assert refusal(pool).startswith("No instance of this service is registered. Start a provider")
 
 
 @EVERY_POLICY
@@ -266,14 +266,14 @@ def test_a_refusal_says_that_nothing_is_registered(policy: str) -> None:
     pool = pool_of(policy, [record("a")])
     pool.replace([])
 
-    assert refusal(pool).startswith("no instance of orders is registered: start a provider")
+    assert refusal(pool).startswith("No instance of orders is registered. Start a provider")
 
 
 @EVERY_POLICY
 def test_a_refusal_says_that_all_are_drained(policy: str) -> None:
     pool = pool_of(policy, [record("a", weight=0), record("b", health="draining")])
 
-    assert refusal(pool).startswith("all instances of orders are drained (2 of 2): undrain one")
+    assert refusal(pool).startswith("All instances of orders are drained (2 of 2). Undrain one")
 
 
 @EVERY_POLICY
@@ -289,8 +289,8 @@ def test_a_refusal_says_that_none_is_healthy_and_why(policy: str) -> None:
     )
 
     assert refusal(pool).startswith(
-        "no instance of orders is healthy (2 critical, 1 drained, 1 starting; "
-        "b: connection refused): mend what their checks report"
+        "No instance of orders is healthy (2 critical, 1 drained, 1 starting; "
+        "b: connection refused). Fix the failing health checks"
     )
 
 

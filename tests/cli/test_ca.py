@@ -38,7 +38,7 @@ def test_a_certificate_is_not_taken_from_who_may_be_somebody_else(world: World) 
     refused = world.run("ca", server="10.0.0.1:8300")
 
     assert (refused.code, refused.out) == (64, "")
-    assert "anybody on the way" in refused.err
+    assert "an attacker on the network" in refused.err
 
 
 def test_a_registry_without_a_secret_has_no_certificate(world: World, server: str) -> None:

@@ -185,7 +185,7 @@ async def test_something_else_on_the_port_is_not_taken_for_a_member() -> None:
         seen = await doctor.look("a", address, None)
 
     assert seen.status is None
-    assert "not welcomed" in seen.unready_reason
+    assert "no handshake response" in seen.unready_reason
 
 
 def test_people_see_a_table_and_below_it_what_to_do(world: World) -> None:

@@ -220,7 +220,7 @@ def test_it_comes_back_by_itself_when_the_registry_was_killed(world: World, tmp_
             provider.line()
             registry.send(signal.SIGKILL)
             registry.finish()
-            provider.wait_for_error("lost the registry")
+            provider.wait_for_error("Lost the connection to the registry")
             native = server.rpartition(":")[2]
             with (
                 world.serving("--port", native, "--http-port", "0"),

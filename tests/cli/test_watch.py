@@ -67,7 +67,7 @@ def test_a_restart_of_the_registry_shows_only_on_stderr(world: World, tmp_path: 
             assert [i["id"] for i in watch.line()["instances"]] == ["k1"]
             registry.send(signal.SIGKILL)
             registry.finish()
-            watch.wait_for_error("lost the registry")
+            watch.wait_for_error("Lost the connection to the registry")
             port = server.rpartition(":")[2]
             with world.serving("--data-dir", data, "--port", port, "--http-port", "0"):
                 with waypost.connect(server, cache_dir=None) as client:

@@ -14,17 +14,17 @@ LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("resolv orders", "did you mean 'resolve'?"),
+        ("resolv orders", "Did you mean 'resolve'?"),
         ("resolve orders --polcy random", "Did you mean '--policy'?"),
-        ("resolve orders --one --policy rand", "did you mean 'random'?"),
-        ("resolve orders --health pasing", "did you mean 'passing'?"),
-        ("serve --engine pasox", "did you mean 'paxos'?"),
-        ("serve --without cnsul", "did you mean 'consul'?"),
-        ("cluster switch --engine rfat", "did you mean 'raft'?"),
+        ("resolve orders --one --policy rand", "Did you mean 'random'?"),
+        ("resolve orders --health pasing", "Did you mean 'passing'?"),
+        ("serve --engine pasox", "Did you mean 'paxos'?"),
+        ("serve --without cnsul", "Did you mean 'consul'?"),
+        ("cluster switch --engine rfat", "Did you mean 'raft'?"),
         ("cluster switch", "Choose from raft, paxos, etcd"),
         ("resolve orders --max-stale 2days", "Write 500ms, 2s, 1m30s, 24h, 30d"),
-        ("register web --host 10.0.0.1:8080 --port 80", "has a port in it: give '10.0.0.1'"),
-        ("register web --host http://10.0.0.1 --port 80", "is a URL: give its host alone"),
+        ("register web --host 10.0.0.1:8080 --port 80", "includes a port. Pass '10.0.0.1'"),
+        ("register web --host http://10.0.0.1 --port 80", "is a URL. Pass the host name"),
     ],
 )
 def test_a_wrong_word_is_answered_with_the_right_one(
@@ -44,10 +44,10 @@ def test_a_name_that_nobody_has_is_answered_with_the_one_that_was_meant(
 
     for arguments in ("resolve paymnets", "drain paymnets p-one", "deregister paymnets p-one"):
         refused = world.run(*arguments.split(), server=server)
-        assert (refused.code, "did you mean 'payments'?" in refused.err) == (1, True), refused
+        assert (refused.code, "Did you mean 'payments'?" in refused.err) == (1, True), refused
     for operation in ("drain", "undrain", "deregister"):
         refused = world.run(operation, "payments", "p-oen", server=server)
-        assert (refused.code, "did you mean 'p-one'?" in refused.err) == (1, True), refused
+        assert (refused.code, "Did you mean 'p-one'?" in refused.err) == (1, True), refused
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ async def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before
 
         assert second is not None, "there was a connection all the time"
         assert second.address == nodes[1].address
-        assert await first.closed == "it is silent, and another node took over"
+        assert await first.closed == "failed over from an unresponsive node"
         with pytest.raises(Unavailable):
             await task
 
@@ -150,7 +150,7 @@ async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
         assert first.is_open, "what is under way is answered before it ends"
         nodes[0].peer.send(wire.STATE, frame_id, "the last answer")
         assert wire.decode_text(await task) == "the last answer"
-        assert await first.closed == "another node took over"
+        assert await first.closed == "switched to another node"
 
 
 async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere() -> None:
@@ -167,7 +167,7 @@ async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsew
         assert ear.task is not None
         await ear.task
 
-        assert await first.closed == "another node took over"
+        assert await first.closed == "switched to another node"
 
 
 async def test_slow_node_is_kept_if_it_responds_before_another_node() -> None:
@@ -327,9 +327,9 @@ async def test_losing_the_registry_and_finding_it_again_is_logged(
             await ear.received.get()
     output = [record.getMessage() for record in caplog.records]
     assert [line.split(" at ")[0] for line in output] == [
-        "connected to the registry",
-        "lost the registry",
-        "connected to the registry",
+        "Connected to the registry",
+        "Lost the connection to the registry",
+        "Connected to the registry",
     ]
 
 
@@ -363,7 +363,7 @@ async def test_another_nodes_connection_can_be_had_beside_the_current_one() -> N
         await other.closed
 
         nodes[1].responders.pop(wire.HELLO)
-        with pytest.raises(Unavailable, match="no other node answers"):
+        with pytest.raises(Unavailable, match="No other node is available"):
             await channel.elsewhere(current)
         assert channel.connection is current
 

@@ -61,7 +61,7 @@ def test_several_addresses_are_one_registry(address: str) -> None:
 
 @pytest.mark.parametrize("given", [{"timeout": 0}, {"connect_timeout": -1}])
 def test_a_timeout_that_is_none_is_refused(given: dict[str, float]) -> None:
-    with pytest.raises(Invalid, match="above 0"):
+    with pytest.raises(Invalid, match="greater than 0"):
         waypost.connect("127.0.0.1:1", **given)  # type: ignore[arg-type]
 
 

@@ -120,9 +120,9 @@ async def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits
     async with scenario(quickly) as (node, connection):
         node.is_silent = True
 
-        with pytest.raises(Unavailable, match="nothing heard"):
+        with pytest.raises(Unavailable, match="no data received"):
             await connection.request(wire.STATUS)
-        with pytest.raises(Unavailable, match="nothing heard"):
+        with pytest.raises(Unavailable, match="no data received"):
             await connection.request(wire.STATUS)
 
 
@@ -187,7 +187,7 @@ async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(garb
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     async with server:
         address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
-        with pytest.raises(Unavailable, match="does not speak the protocol"):
+        with pytest.raises(Unavailable, match="protocol violation"):
             await open_connection(address, 1.0, ClientOrigin())
 
 
@@ -201,7 +201,7 @@ async def test_a_connection_that_the_node_ends_says_why_in_its_words() -> None:
 async def test_a_node_that_accepts_and_never_answers_is_given_up_in_time() -> None:
     async with scripted() as node:
         node.is_silent = True
-        with pytest.raises(Unavailable, match="not welcomed within"):
+        with pytest.raises(Unavailable, match="no handshake response within"):
             await open_connection(node.address, 0.1, ClientOrigin())
 
 
@@ -272,7 +272,7 @@ async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> Non
 
         node.peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, []))
 
-        assert await connection.closed == "another node took over"
+        assert await connection.closed == "switched to another node"
 
 
 async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
@@ -285,4 +285,4 @@ async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
         node.peer.send(wire.STATE, frame_id, "last")
 
         assert wire.decode_text(await task) == "last"
-        assert await connection.closed == "another node took over"
+        assert await connection.closed == "switched to another node"

@@ -169,12 +169,12 @@ async def test_stolen_node_certificate_without_its_key_is_rejected(
 
 async def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path) -> None:
     async with attacking(None, responses=b"speak plain, please\n") as attacker:
-        await attacker.receives_nothing("no TLS began")
+        await attacker.receives_nothing("TLS handshake failed")
         assert TOKEN.encode() not in attacker.received
     old = shows(tmp_path, node_certificate("a", KEY, REGISTRY))
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     async with attacking(old) as attacker:
-        await attacker.receives_nothing("no TLS began")
+        await attacker.receives_nothing("TLS handshake failed")
         assert not attacker.received
 
 

@@ -82,7 +82,7 @@ def test_the_example_consumer_calls_the_example_provider_until_it_has_drained(
 
         rest = consumer.communicate(timeout=20)[0]
         assert consumer.returncode == 0
-        assert "no instance of hello is registered" in rest
+        assert "No instance of hello is registered" in rest
         assert " failed: " not in rest
     finally:
         provider.kill()

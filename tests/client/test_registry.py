@@ -296,7 +296,7 @@ async def test_an_answer_is_never_older_than_what_this_client_has_seen(address: 
         await registry.status()
         registry._channel.seen = 10**9
 
-        with pytest.raises(TooStale, match="tried"):
+        with pytest.raises(TooStale, match="Tried"):
             await registry.resolve("r17", max_stale=60)
 
 
@@ -364,7 +364,7 @@ async def test_the_same_id_is_taken_over_by_who_registers_it_last_and_the_other_
 
                 (record,) = (await registry.resolve("r21")).records
                 assert (record.instance.port, record.health) == (2, "passing")
-    assert "stands down" in caplog.text
+    assert "is no longer registered" in caplog.text
 
 
 async def test_superseded_registration_is_notified_and_cannot_drain_its_successor(
@@ -409,8 +409,8 @@ async def test_an_address_that_the_registry_cannot_reach_is_warned_about(
                 while "unreachable" not in caplog.text:
                     await asyncio.sleep(0.02)
 
-    (warning,) = [r.getMessage() for r in caplog.records if "cannot reach" in r.getMessage()]
-    assert f"unreachable is registered as 127.0.0.1:{dead}" in warning
+    (warning,) = [r.getMessage() for r in caplog.records if "cannot connect to" in r.getMessage()]
+    assert f"unreachable is registered at 127.0.0.1:{dead}" in warning
     assert "connection refused" in warning
     assert "127.0.0.1" in warning
     assert "host=" in warning

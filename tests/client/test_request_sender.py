@@ -106,13 +106,13 @@ async def test_error_reports_the_failed_attempts() -> None:
     async with scenario(timeout=0.3) as (registry, here, _):
         here.responders[wire.RESOLVE] = no_leader
 
-        with pytest.raises(Unavailable, match=r"no leader \(tried \d+ times: .*: no leader\)"):
+        with pytest.raises(Unavailable, match=r"no leader Tried \d+ times \(.*: no leader\)"):
             await registry.resolve("orders")
 
 
 async def test_a_request_that_is_never_answered_times_out() -> None:
     async with scenario(timeout=0.2) as (registry, _, _):
-        with pytest.raises(TimedOut, match=r"no answer within 0\.2 s"):
+        with pytest.raises(TimedOut, match=r"did not respond within 0\.2 s"):
             await registry.status()
 
 

@@ -109,7 +109,7 @@ async def test_a_service_that_is_too_large_is_not_kept(
         await written(tmp_path, "orders")
 
     assert list(tmp_path.iterdir()) == []
-    assert "at most 20" in caplog.text
+    assert "limit 20" in caplog.text
 
 
 def test_memory_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

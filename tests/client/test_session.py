@@ -281,7 +281,7 @@ async def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> N
     async with scenario(timeout=0.3) as (registry, nodes):
         nodes[0].responders[wire.WRITE] = overloaded
 
-        with pytest.raises(Overloaded, match=r"too many \(tried \d+ times"):
+        with pytest.raises(Overloaded, match=r"too many Tried \d+ times"):
             await registry.register("orders", port=1, wait=0)
 
 
@@ -430,7 +430,7 @@ async def test_instance_is_critical_while_its_event_loop_is_blocked() -> None:
         registry._session.pause_process(True)
         (register,) = await next_write(nodes[0])
         assert (register.instance.id, register.health) == ("served", "critical")
-        assert register.why == "its event loop stands still"
+        assert register.why == "the provider's event loop is blocked"
 
         registry._session.pause_process(False)
         (register,) = await next_write(nodes[0])

@@ -152,8 +152,8 @@ def test_a_forked_child_is_told_that_an_asyncio_client_is_its_parents(address: s
     out = run_python(FORK, address)
 
     assert out == (
-        "this client was inherited by a forked process, and is its parent's: open one here with "
-        "waypost.connect()\n0 1\n"
+        "The client was inherited from the parent process and cannot be used after a fork. "
+        "Open a new one with waypost.connect().\n0 1\n"
     )
 
 

@@ -126,7 +126,7 @@ async def test_a_write_that_was_certainly_refused_is_raised_as_that() -> None:
         here.responders[wire.WRITE] = always("unavailable", "no leader")
         # It is said after 0, 74 and 198 ms, and would be after 422: at 400 none is under way.
         registry._writes.retry._random = lambda: 1 - 1e-9
-        with pytest.raises(Unavailable, match=r"no leader \(tried \d+ times") as caught:
+        with pytest.raises(Unavailable, match=r"no leader Tried \d+ times") as caught:
             await registry.deregister("orders", "o1")
         assert type(caught.value) is Unavailable
 
@@ -143,7 +143,7 @@ async def test_a_write_that_may_have_been_carried_out_times_out_whatever_is_said
             or peer.close()
         )
 
-        with pytest.raises(TimedOut, match="may still be carried out"):
+        with pytest.raises(TimedOut, match="may still be applied"):
             await registry.deregister("orders", "o1")
 
 
@@ -223,5 +223,5 @@ async def test_a_write_is_not_forgotten_between_the_end_of_its_time_and_the_verd
                 loop.call_soon(writing._resend_refused)
 
             loop.call_at(at, refused_ones_are_due)
-            with pytest.raises(TimedOut, match="may still be carried out"):
+            with pytest.raises(TimedOut, match="may still be applied"):
                 await writing.write(Deregister("orders", "o1"), at - loop.time())

@@ -24,7 +24,7 @@ async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.M
             assert {(await call("GET", URL)).status for _ in range(200)} == {503}
 
         assert len(there.requests) == pytest.approx(200 * 1.2 + 30, abs=1)
-        assert reports[-1].gave_up == "the retry budget is used up"
+        assert reports[-1].gave_up == "the retry budget is exhausted"
 
 
 @pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
@@ -91,7 +91,7 @@ async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
     assert [each.error for each in report.attempts] == ["503", ""]
     assert {each.id for each in report.attempts[0].choice.compared} == {"a", "b"}
     for text in (str(report), caplog.text, span.events[0].attributes["waypost.choice"]):
-        assert "c gets 0%: critical: no database" in text
+        assert "c gets 0% (critical: no database)" in text
     assert span.attributes["server.service.name"] == "orders"
     assert span.attributes["network.peer.port"] == there.requests[-1]
     assert "waypost.call.duration" in metrics.get_metrics_data().to_json()
@@ -112,7 +112,7 @@ def test_a_name_that_only_the_resolver_knows_is_no_service(monkeypatch: pytest.M
     "wrong", [{"max_attempts": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
 )
 def test_a_wrong_setting_is_refused_at_once_by_its_name(wrong: dict[str, object]) -> None:
-    with pytest.raises(waypost.Invalid, match=f"^{next(iter(wrong))}: "):
+    with pytest.raises(waypost.Invalid, match=f"^The {next(iter(wrong))} option "):
         waypost.Balancer(**wrong)
 
 
@@ -121,7 +121,7 @@ def test_static_instances_need_no_registry() -> None:
         assert [each.port for each in registry.resolve("a").instances] == [1, 2, 4]
         assert registry.service("b").pick().port == 3
         assert registry.register("c", port=1).state == "pending"
-        with pytest.raises(waypost.Unavailable, match="add NAME=HOST:PORT"):
+        with pytest.raises(waypost.Unavailable, match="Add NAME=HOST:PORT"):
             registry.service("c").pick()
     with pytest.raises(waypost.Invalid, match="'a=h' is not NAME=HOST:PORT"):
         waypost.connect("static:a=h")

@@ -153,7 +153,7 @@ async def test_a_service_without_an_instance_is_an_error_of_the_library_that_say
     name: str, waypost_registry: TemporaryRegistry
 ) -> None:
     async with caller(name) as call:
-        with pytest.raises(Exception, match="no instance of team/orders is registered") as raised:
+        with pytest.raises(Exception, match="No instance of team/orders is registered") as raised:
             await call("GET", "http://orders.team.waypost/")
 
     assert raised.type.__module__.startswith(name.split(maxsplit=1)[0])

@@ -143,7 +143,7 @@ def test_a_process_that_hangs_loses_its_lease_and_one_that_is_stopped_briefly_do
 
 
 def test_time_does_not_go_back(waypost_registry: TemporaryRegistry) -> None:
-    with pytest.raises(waypost.Invalid, match="time does not go back"):
+    with pytest.raises(waypost.Invalid, match="cannot move backward"):
         waypost_registry.clock.advance(-1)
 
 
@@ -246,7 +246,7 @@ def test_one_of_several_must_be_named_exactly(waypost_registry: TemporaryRegistr
         one.register("orders", host="127.1.0.1", port=80, id="same")
         other.register("invoices", host="127.1.0.1", port=81, id="same")
 
-        with pytest.raises(waypost.Invalid, match=r"may be any of invoices/same.*orders/same"):
+        with pytest.raises(waypost.Invalid, match=r"is ambiguous.*: invoices/same.*orders/same"):
             waypost_registry.kill("same")
         waypost_registry.kill("invoices/same")
 
@@ -255,7 +255,7 @@ def test_a_permanent_instance_hangs_on_no_connection(waypost_registry: Temporary
     with connected() as [client]:
         provide(client, 1, ttl=0)
 
-        with pytest.raises(waypost.Invalid, match="not kept alive by a connection"):
+        with pytest.raises(waypost.Invalid, match="has no connection to the registry"):
             waypost_registry.silence("o-1")
 
 
@@ -302,8 +302,8 @@ def test_wait_for_timeout_lists_the_registered_instances(
             waypost_registry.wait_for("orders", 2, timeout=0.05)
 
     assert str(raised.value) == (
-        "orders does not have 2 usable instances after 0.05 s, but 0; registered are: "
-        "orders/o-1 (critical: no database)"
+        "Expected 2 usable instances of orders within 0.05 s, but found 0. Registered instances: "
+        "orders/o-1 (critical: no database)."
     )
 
 

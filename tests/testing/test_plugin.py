@@ -103,4 +103,4 @@ def test_the_fixture_says_what_it_is(tmp_path: Path) -> None:
     printed = run_pytest(tmp_path, "def test_it(): pass", "--fixtures")
 
     assert "waypost_registry" in printed
-    assert "A registry for this test alone" in printed
+    assert "Run an in-memory registry with a manual clock" in printed

@@ -336,7 +336,7 @@ def validate_policy(policy: str) -> None:
     """Raise ``Invalid`` if ``policy`` is not the name of a load-balancing policy."""
     if policy not in POLICIES:
         raise Invalid(
-            f"{policy!r} is not a load-balancing policy. Use one of {', '.join(POLICIES)}."
+            f"The policy option must be one of {', '.join(POLICIES)}, not {policy!r}."
             + did_you_mean(policy, POLICIES),
             field="policy",
         )

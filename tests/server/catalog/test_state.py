@@ -255,7 +255,7 @@ def test_a_full_service_refuses_one_more_and_still_takes_refreshes() -> None:
     refusal = feed.refused(Register(instance("one-more")))
 
     assert refusal.code == "invalid"
-    assert refusal.message.startswith("service: ")
+    assert "is not a valid service name" in refusal.message
     assert "100000" in refusal.message
     assert feed.one(Register(instance("i-7", port=9))) > 0
 

@@ -15,7 +15,7 @@ CHECK = "/v1/agent/check/register"
         (REGISTER, {}, 400, "Missing service name"),
         (REGISTER, {"Name": "x", "Address": "0.0.0.0"}, 400, "Invalid service address"),
         (REGISTER, {"Name": "x", "Address": "::"}, 400, "Invalid service address"),
-        (REGISTER, {"Name": "my\nshop"}, 400, "is not a service name"),
+        (REGISTER, {"Name": "my\nshop"}, 400, "is not a valid service name"),
         (REGISTER, {"Name": "x", "Port": "80"}, 400, "Request decode failed"),
         (REGISTER, {"Name": "x", "Port": 70000}, 400, "not between 0 and 65535"),
         (REGISTER, {"Name": "x", "Weights": {"Passing": 0}}, 400, "Invalid Weights"),

@@ -342,7 +342,7 @@ async def test_invalid_operation_is_reported_with_its_index(server: Mounted) -> 
         (service("set", "", "web"), "Must provide node"),
         (service("set", "m1", "web"), "Must provide service name"),
         (service("get", "m1", ""), "Must provide service ID"),
-        (service("set", "m1", "w", Service="my\tweb"), "is not a service name"),
+        (service("set", "m1", "w", Service="my\tweb"), "is not a valid service name"),
         (service("set", "m1", "w", Service="w", Kind="connect-proxy"), "no service mesh"),
         (service("set", "m1", "w", Service="w", Port=70_000), "Port 70000"),
         (check("set", "m1", ""), "needs a CheckID"),

@@ -261,22 +261,22 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
 @pytest.mark.parametrize(
     ("method", "path", "body", "message"),
     [
-        ("GET", of("web") + "?health=pasing", None, "did you mean 'passing'?"),
-        ("GET", of("web") + "?helth=passing", None, "did you mean 'health'?"),
-        ("PUT", WEB_1, {"host": "127.1.0.1", "prot": 1}, "did you mean 'port'?"),
+        ("GET", of("web") + "?health=pasing", None, "Did you mean 'passing'?"),
+        ("GET", of("web") + "?helth=passing", None, "Did you mean 'health'?"),
+        ("PUT", WEB_1, {"host": "127.1.0.1", "prot": 1}, "Did you mean 'port'?"),
         (
             "PUT",
             WEB_1,
             {"host": "127.1.0.1", "port": 1, "health": "up"},
             "draining, passing, starting",
         ),
-        ("PUT", WEB_1, {"host": "h:80", "port": 80}, "has a port in it: give 'h'"),
-        ("PUT", f"{WEB_1}/checks/c", {"kind": "htp"}, "did you mean 'http'?"),
+        ("PUT", WEB_1, {"host": "h:80", "port": 80}, "includes a port. Pass 'h'"),
+        ("PUT", f"{WEB_1}/checks/c", {"kind": "htp"}, "Did you mean 'http'?"),
         (
             "POST",
             "/api/v1/batch",
             {"items": [{"op": "regster", "service": "a", "id": "b"}]},
-            "items[0].op: 'regster' is none of register, renew, deregister, set_health",
+            "items[0].op: 'regster' is not one of register, renew, deregister, set_health",
         ),
         (
             "PUT",
@@ -286,7 +286,7 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
                 "port": 1,
                 "checks": [{"id": "c", "kind": "tcp", "targt": "h:1"}],
             },
-            "did you mean 'target'?",
+            "Did you mean 'target'?",
         ),
     ],
 )
