@@ -125,7 +125,15 @@ def text_of(instance: Instance, protocol: AgentProtocol) -> str:
 
 
 def description_of(instance: Instance, kind: AgentProtocol) -> dict[str, Any] | None:
-    """Return what an instance was registered with as ``mcp=`` or ``a2a=``; None if nothing."""
+    """Return the ``mcp=`` or ``a2a=`` description that an instance was registered with.
+
+    Args:
+        instance: The instance whose metadata contains the description.
+        kind: The protocol, either "mcp" or "a2a".
+
+    Returns:
+        The decoded description, or None if the instance has none for this protocol.
+    """
     text = text_of(instance, kind)
     return msgspec.json.decode(text, type=dict[str, Any]) if text else None
 
