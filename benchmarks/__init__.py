@@ -1,1 +1,1 @@
-"""Measurements, each beside something else in the same run; figures are kept in RESULTS.md."""
+"""Benchmarks. Most compare Waypost with a baseline in the same run. See RESULTS.md for results."""

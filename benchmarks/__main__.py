@@ -1,26 +1,25 @@
-"""``python -m benchmarks [NAME …]``: run all benchmarks, or those named.
+"""Run the named benchmarks, or all of them: ``python -m benchmarks [NAME …]``.
 
-etcd    the same work here and on etcd, side by side (Debian: etcd-server, wrk, gcc)
-cluster the same work on three nodes of ours and of etcd (needs them too)
-failover how long nobody is answered when the leader of three is killed; beside etcd
-crash   from the SIGKILL of a provider to a consumer's view without it; a change to a thousand
-        watchers; a hundred SIGKILLs of the registry under load
-crowd   thousands of clients on three nodes: how soon all are back when nodes fail
-tls     a secured cluster: a flood of handshakes, a node lost with 1,000 clients, a revocation;
-        with --against, the CPU time of a request with and without TLS, in both builds
-dns     queries a second by dnsperf, and how many are lost (needs it: Debian dnsperf)
-scale   a million instances on one node
-growth  what each operation of each door costs at 100, 10,000 and 1,000,000 instances
-consul  writes through the Consul door, beside a real Consul if there is one
-nacos   the Nacos door beside the native one: rates, a push to 1,000 clients, memory for 10,000
-checks  10,000 health checks on one node: what they cost, and how soon a failure is known
-apis    what others speak to us: answers a second, and what thousands who wait take
-micro   the policies, the catalog and the log, each alone
-calls   the CPU of a call by name, beside the plain client, for each library
-console the history among 100,000 changes; what a page costs on 5,000 services (needs Chromium)
+etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
+cluster   three nodes compared with a three-member etcd cluster (same requirements)
+failover  the write outage after the leader is killed, compared with etcd
+crash     detection of a killed provider, fan-out to 1,000 watchers, and 100 registry crashes
+crowd     how fast thousands of clients recover from node failures
+tls       a secured cluster under a handshake flood, a node failure and a revocation
+          (with --against, the CPU time per request with and without TLS)
+dns       DNS throughput and query loss (requires dnsperf)
+scale     one node with a million instances
+growth    the cost of every API operation at 100, 10,000 and 1,000,000 instances
+consul    writes through the Consul API, compared with Consul if it is installed
+nacos     the Nacos API: throughput, a push to 1,000 clients, and memory use with 10,000 clients
+checks    the cost and the failure detection time of 10,000 health checks
+apis      reads through the Consul API, and the cost of thousands of idle blocking queries
+micro     the balancing policies, the catalog and the write-ahead log in isolation
+calls     the CPU overhead of calling a service by name, for each client library
+console   history queries and the web console on a large registry (requires Chromium)
 
-``--against COMMIT`` measures this build beside that one instead: see ``against``.
-``python -m benchmarks.balancing`` simulates the tail latency of policies.
+``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
+``python -m benchmarks.balancing`` simulates the tail latency of the balancing policies.
 """
 
 import argparse
@@ -56,8 +55,10 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(NAMES))
-    parser.add_argument("--against", metavar="COMMIT", help="compare with the build of a commit")
-    parser.add_argument("--rounds", type=int, default=5, help="of a comparison")
+    parser.add_argument(
+        "--against", metavar="COMMIT", help="compare this build with the build of COMMIT"
+    )
+    parser.add_argument("--rounds", type=int, default=5, help="number of rounds for --against")
     options = parser.parse_args()
     requested = options.names or NAMES
     if options.against:
@@ -68,7 +69,7 @@ def main() -> int:
     else:
         known = NAMES
     if unknown := [name for name in requested if name not in known]:
-        parser.error(f"no benchmark {unknown[0]!r}: choose from {', '.join(known)}")
+        parser.error(f"There is no benchmark named {unknown[0]!r}. Choose from {', '.join(known)}.")
     if options.against:
         return against.main(requested, options.against, options.rounds)
     for name in requested:

@@ -1,13 +1,14 @@
-"""This build beside the one of another commit, and beside its peers: the same work on all, in turn.
+"""Compare this build with the build of another commit, and with etcd and Consul.
 
     python -m benchmarks etcd cluster consul dns apis scale micro --against COMMIT [--rounds 5]
 
-The other build is checked out into a temporary folder, with an environment of its own.  Each round
-measures all sides, and the median of the rounds' ratios counts, because the machine's speed drifts.
-A ratio is this build's speed over the other's: above 1 is better, also for memory and for a p99.
+The other commit is checked out into a temporary directory with its own virtual environment. The
+speed of a machine drifts, so each round measures all sides and the result is the median of the
+per-round ratios. A ratio above 1 always means that this build is better, including for memory use
+and p99 latency.
 
-A peer takes part if it is installed.  ``WAYPOST_BENCH_ETCD`` names the programs of etcd, with
-commas between them, and ``WAYPOST_BENCH_CONSUL`` that of Consul.
+etcd and Consul are included if they are installed. Set ``WAYPOST_BENCH_ETCD`` to a comma-separated
+list of etcd executables, and ``WAYPOST_BENCH_CONSUL`` to the Consul executable.
 """
 
 import contextlib
@@ -35,22 +36,23 @@ ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
 """The lowest passing ratio to the other build. It leaves room for noise between rounds."""
 SECONDS = 3
+"""The duration of each load. It is short, so that all sides run under similar conditions."""
 SHAPES = {"500 x 1": load.SINGLE, "bulk": load.IN_BULK}
 ONE_AT_A_TIME = {"bulk, 8 x 1": load.IN_BULK._replace(window=1)}
-"""As many requests wait as on etcd, so that latencies can be compared."""
+"""A bulk load with as many requests in flight as the etcd load, so latencies are comparable."""
 Speeds = dict[str, float]
-"""By the name of what was measured: how much of it a second."""
+"""Maps the name of a measurement to its rate per second. Higher is always better."""
 
 
 class Build(NamedTuple):
-    """A checkout, and a Python that has it installed."""
+    """A checkout of Waypost, and a Python interpreter in which it is installed."""
 
     name: str
     root: Path
     python: str
 
     def run(self, *arguments: str, **environment: str) -> str:
-        """Run a program of this build; its standard output."""
+        """Run this build's Python with the given arguments, and return its standard output."""
         done = subprocess.run(
             [self.python, *arguments],
             cwd=self.root,
@@ -60,19 +62,21 @@ class Build(NamedTuple):
             check=False,
         )
         if done.returncode:
-            raise RuntimeError(f"{self.name}: {' '.join(arguments)} failed: {done.stderr[-2000:]}")
+            raise RuntimeError(
+                f"The command '{' '.join(arguments)}' failed in {self.name}: {done.stderr[-2000:]}"
+            )
         return done.stdout
 
 
 @contextlib.contextmanager
 def checked_out(commit: str) -> Iterator[Build]:
-    """Install another commit beside this one."""
+    """Check out a commit into a temporary directory and install it in a new environment."""
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory) / "build"
         git = ["git", "-C", str(ROOT), "worktree"]
         subprocess.run([*git, "add", "--quiet", "--detach", str(root), commit], check=True)
         try:
-            print(f"installing {commit} …", flush=True)
+            print(f"Installing {commit} …", flush=True)
             subprocess.run([sys.executable, "-m", "venv", f"{directory}/venv"], check=True)
             python = f"{directory}/venv/bin/python"
             pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
@@ -88,7 +92,7 @@ def checked_out(commit: str) -> Iterator[Build]:
 
 
 def _rate_and_p99(name: str, per_second: float, p99_ms: float, *_: float) -> Speeds:
-    return {name: per_second, f"{name}: 1 s over its p99": 1000 / p99_ms}
+    return {name: per_second, f"{name}: 1/p99": 1000 / p99_ms}
 
 
 def _registrations(address: str, shapes: dict[str, load.Shape], prefix: str = "") -> Speeds:
@@ -106,16 +110,16 @@ def _etcd(build: Build) -> Speeds:
             if shape is load.IN_BULK:
                 speeds |= _registrations(registry.native, ONE_AT_A_TIME)
         speeds |= _rate_and_p99(name, *loaded)
-        speeds[f"CPU of a registration, {name}"] = loaded.per_processor_s
+        speeds[f"registrations per CPU second, {name}"] = loaded.per_processor_s
         with ours(python=build.python, WAYPOST_PURE="1") as registry:
             loaded = load.registrations(registry.native, shape, SECONDS)
-        speeds[f"{name}, not compiled"] = loaded.per_second
+        speeds[f"{name}, pure Python"] = loaded.per_second
     with ours(python=build.python) as registry:
         found = registry.bench("renew", "--connections", "8", "--window", "64", *_seconds())
         speeds["renewals"] = found["ops_per_s"]
         register_ten(registry.http)
         url = f"http://{registry.http}/api/v1/services/bench-ten"
-        speeds["HTTP resolves of 10"], _ = wrk(url, connections=64, seconds=SECONDS)
+        speeds["HTTP resolves, 10 instances"], _ = wrk(url, connections=64, seconds=SECONDS)
         speeds["waypost resolve from a shell"] = _shell_resolves(build, registry)
     return speeds
 
@@ -125,7 +129,7 @@ def _tls(build: Build) -> Speeds:
     speeds: Speeds = {}
     with ours(python=build.python) as registry:
         for operation in ("write", "resolve"):
-            speeds[f"CPU of a {operation}, 8 x 64"] = _per_processor_s(registry, operation)
+            speeds[f"{operation}s per CPU second, 8 x 64"] = _per_processor_s(registry, operation)
     with (
         tls.secret_option() as secret,
         ours(*secret, *tls.HIGH_LIMITS, python=build.python) as registry,
@@ -133,7 +137,7 @@ def _tls(build: Build) -> Speeds:
         connection_string = tls.enforce(registry.native, secret)
         for operation in ("write", "resolve"):
             speed = _per_processor_s(registry, operation, connection_string)
-            speeds[f"CPU of a {operation} by TLS, 8 x 64"] = speed
+            speeds[f"TLS {operation}s per CPU second, 8 x 64"] = speed
     return speeds
 
 
@@ -179,7 +183,7 @@ def _dns(build: Build) -> Speeds:
 def _apis(build: Build) -> Speeds:
     with ours(python=build.python) as server:
         apis.register(server.http)
-        return {"Consul: health of a service": apis.wrk_rate(f"http://{server.http}{apis.PATH}")}
+        return {"Consul: service health": apis.wrk_rate(f"http://{server.http}{apis.PATH}")}
 
 
 def _scale(build: Build) -> Speeds:
@@ -218,7 +222,7 @@ MEASURES: dict[str, Callable[[Build], Speeds]] = {
 
 
 def _peers(name: str) -> dict[str, Speeds]:
-    """Measure the peers that do the work of a benchmark, too."""
+    """Run a benchmark against the installed etcd or Consul, if it applies to them."""
     if name == "consul" and consul.PROGRAM:
         return {"Consul": consul.speeds(consul.consul)}
     found: dict[str, Speeds] = {}
@@ -244,13 +248,13 @@ def _puts(program: str, address: str, prefix: str) -> dict[str, Speeds]:
 
 
 Pairs = dict[str, dict[str, list[tuple[float, float]]]]
-"""By what was measured and by the other side: this build's speed and that side's, in each round."""
+"""The speeds of this build and another side in each round, by measurement and by side."""
 
 
 def main(names: list[str], commit: str, rounds: int) -> int:
-    """Compare, print a table, and return 1 if something is slower than it should be."""
+    """Run the comparison and print a table. Return 1 if this build is too slow, else 0."""
     here = Build("this build", ROOT, sys.executable)
-    # Debian builds with a profile, and does not say so in its configuration.
+    # Debian builds Python with PGO, but its configuration arguments don't show that.
     has_pgo = "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
     has_pgo |= sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
     print(
@@ -260,8 +264,9 @@ def main(names: list[str], commit: str, rounds: int) -> int:
     with checked_out(commit) as other:
         for number in range(rounds):
             for name in names:
-                print(f"round {number + 1} of {rounds}: {name}", flush=True)
-                # This build is measured between the others, which change places.
+                print(f"Round {number + 1} of {rounds}: {name}", flush=True)
+                # Always measure this build in the middle, and swap the other sides every round so
+                # that drift cancels out.
                 sides = _peers(name) if number % 2 else {commit: MEASURES[name](other)}
                 mine = MEASURES[name](here)
                 sides |= {commit: MEASURES[name](other)} if number % 2 else _peers(name)
@@ -273,7 +278,7 @@ def main(names: list[str], commit: str, rounds: int) -> int:
 
 def _show(pairs: Pairs, commit: str) -> int:
     slower = 0
-    print(f"\n{'':38}{'this build':>11}{'the other':>11}{'':23}{'ratio':>6}   (each round)")
+    print(f"\n{'':42}{'this build':>11}{'other':>11}{'':23}{'ratio':>6}   (each round)")
     for what, sides in pairs.items():
         for side, speeds in sides.items():
             ratios = [mine / theirs for mine, theirs in speeds]
@@ -284,7 +289,7 @@ def _show(pairs: Pairs, commit: str) -> int:
             slower += is_too_slow
             note = f"   below {RATIO_MIN:.2f}" if is_too_slow else ""
             each = "  ".join(f"{ratio:.2f}" for ratio in ratios)
-            print(f"{what:38}{both}  {side[:21]:21}{ratio:6.2f}   ({each}){note}")
+            print(f"{what:42}{both}  {side[:21]:21}{ratio:6.2f}   ({each}){note}")
     return 1 if slower else 0
 
 

@@ -1,8 +1,8 @@
-"""The doors that others speak to: Consul's HTTP API.
+"""Measure reads through the Consul HTTP API on one node.
 
-answers   wrk on ``/v1/health/service/web?passing``, ten instances, one node
-idle      5,000 blocking queries that wait for a service of their own, on one node: the memory
-          that they take, and what they leave of the speed for others
+- throughput: wrk requests ``/v1/health/service/web?passing`` for a service with ten instances.
+- idle: 5,000 blocking queries each wait for a different service. The benchmark reports their memory
+  use and their effect on the throughput of other requests.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ PATH = "/v1/health/service/web?passing"
 
 
 def main() -> None:
-    assert shutil.which("wrk"), "wrk is not installed: apt-get install wrk"
+    assert shutil.which("wrk"), "wrk is not installed. Run 'apt-get install wrk'."
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 2 * WAITING + 1000)), hard))
     with tempfile.TemporaryDirectory() as directory:
@@ -44,7 +44,7 @@ async def _measure(node: NodeProcess) -> None:
     async with httpx2.AsyncClient(base_url=url, timeout=30) as client:
         register(node.http)
         alone = await asyncio.to_thread(wrk_rate, url + PATH)
-        print(f"   answers: {alone:,.0f} requests/s of {PATH}")
+        print(f"   throughput: {alone:,.0f} requests/s for {PATH}")
         before = _resident(node)
         waiting = await _wait_many(node.http, await _index(client))
         taken = _resident(node) - before
@@ -55,20 +55,20 @@ async def _measure(node: NodeProcess) -> None:
         reader, _ = waiting[7]
         line = await asyncio.wait_for(reader.readline(), 10)
         assert b"200" in line, line
-        print(f"   idle: a change reaches its waiter in {time.perf_counter() - begun:.4f} s")
+        print(f"   idle: a change wakes its query after {time.perf_counter() - begun:.4f} s")
         for _, writer in waiting:
             writer.transport.abort()
         await asyncio.sleep(1)
         again = await asyncio.to_thread(wrk_rate, url + PATH)
         print(
-            f"   idle: {WAITING:,} blocking queries take {taken / 1e6:,.0f} MB "
-            f"({taken / WAITING / 1e3:.1f} kB each); beside them {crowded:,.0f} requests/s, "
-            f"without them {alone:,.0f} before and {again:,.0f} after"
+            f"   idle: {WAITING:,} blocking queries use {taken / 1e6:,.0f} MB "
+            f"({taken / WAITING / 1e3:.1f} kB each). Throughput is {crowded:,.0f} requests/s with "
+            f"them, {alone:,.0f} before and {again:,.0f} after."
         )
 
 
 def register(http: str) -> None:
-    """The service that is asked for."""
+    """Register the instances of the service that the benchmark queries."""
     for number in range(INSTANCES):
         body = {"ID": f"w-{number}", "Name": "web", "Address": f"127.1.0.{number}", "Port": 80}
         url = f"http://{http}/v1/agent/service/register"
@@ -96,7 +96,7 @@ async def _wait_many(
 
 
 def wrk_rate(url: str) -> float:
-    """Requests a second; raises if any answer was not a 2xx."""
+    """Run wrk and return the requests per second. Fail if any response is not a 2xx."""
     result = subprocess.run(
         ["wrk", "-t1", f"-c{WRK_CONNECTIONS}", f"-d{SECONDS}", url],
         capture_output=True,

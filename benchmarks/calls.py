@@ -1,7 +1,8 @@
-"""The CPU of a call by name, beside the same call of the plain client to one address.
+"""Compare the CPU time of a call by service name with a plain call to a fixed address.
 
-Three instances answer with 1 KB over connections that are kept.  Short runs of both alternate, and
-the median of their ratios counts.  It is the time of the whole process, with the client's thread.
+Three instances return 1 KB responses over keep-alive connections. Short runs of the two kinds of
+call alternate, and the result is the median of their ratios. The CPU time covers the whole process,
+including the background thread of the Waypost client.
 """
 
 import asyncio
@@ -90,7 +91,7 @@ async def pairs(registry: waypost.Registry, stack: AsyncExitStack) -> dict[str, 
     add("aiohttp", partial(read, await enter(aiohttp.ClientSession())), partial(read, balanced))
     for api, ours_api in ((grpc, waypost.grpc), (grpc.aio, waypost.grpc.aio)):
         channels = api.insecure_channel(rpc), ours_api.channel("rpc", balancer)
-        stack.callback(len, channels)  # a channel ends with its last reference
+        stack.callback(len, channels)  # Keep a reference, or the channels would close.
         found[api.__name__] = tuple(partial(each.unary_unary("/b/Get"), b"") for each in channels)
     return found
 
@@ -114,7 +115,7 @@ async def measure(address: str, only: list[str]) -> int:
                 ratio = statistics.median(by_name / plain for plain, by_name in runs)
                 slower += ratio > TARGET_RATIO
                 plain_us = statistics.median(plain for plain, _ in runs)
-                print(f"{name:14}{plain_us:6.0f} µs plain, by name {ratio:.2f} x", flush=True)
+                print(f"{name:14}{plain_us:6.0f} µs plain, {ratio:.2f} x by name", flush=True)
     return int(slower > 0)
 
 

@@ -1,5 +1,4 @@
-"""10,000 health checks over HTTP at an interval of 10 s on one node: what they cost, and how soon
-a failure is known."""
+"""Measure the cost and the failure detection time of 10,000 HTTP health checks on one node."""
 
 import asyncio
 import os
@@ -20,11 +19,13 @@ from waypost.model import Instance
 COUNT = 10_000
 FAILING = 500
 INTERVAL_MS = 10_000
+"""The interval of each check. With ``COUNT`` checks, this gives 1,000 probes per second."""
 MEASURED_S = 20.0
+"""The duration of the CPU measurement, which covers two check intervals."""
 
 
 class Target(asyncio.Protocol):
-    """Answers every request; those for a number below ``failing`` with 500."""
+    """A check target that returns 500 if the number in the path is below ``failing``, else 200."""
 
     failing = 0
     completed = 0
@@ -59,7 +60,7 @@ def rss_mb(pid: int) -> float:
 
 
 class Client:
-    """A native connection, one thing at a time."""
+    """A minimal native-protocol client that sends one request at a time."""
 
     async def open(self, address: tuple[str, int]) -> "Client":
         self._reader, self._writer = await asyncio.open_connection(*address)
@@ -73,7 +74,7 @@ class Client:
         self._writer.write(encode_frame(kind, self._last, wire.encode(body)))
         while True:
             data = await self._reader.read(1 << 20)
-            assert data, "the node closed the connection"
+            assert data, "The node closed the connection."
             for completed, number, response in self._frames.feed(data):
                 assert completed != wire.FAULT, response
                 if number == self._last and completed not in (wire.PING, wire.PONG):
@@ -85,7 +86,7 @@ class Client:
 
 
 async def count_requests(target: int, path: str) -> int:
-    """Ask the target; how many it has answered so far."""
+    """Send a request to the target, and return the number of requests it has served so far."""
     reader, writer = await asyncio.open_connection("127.0.0.1", target)
     writer.write(f"GET /{path} HTTP/1.1\r\n\r\n".encode())
     response = await reader.readuntil(b"\r\n\r\n") + await reader.readexactly(12)
@@ -108,7 +109,7 @@ async def measure(pid: int, address: tuple[str, int], target: int) -> None:
     while await client.passing() < COUNT:
         await asyncio.sleep(0.5)
         assert time.monotonic() - began < 60, await client.passing()
-    print(f"  all {COUNT:,} passing after {time.monotonic() - began:.1f} s")
+    print(f"  all {COUNT:,} checks passed after {time.monotonic() - began:.1f} s")
     await asyncio.sleep(2)
 
     probed = await count_requests(target, "0")
@@ -118,7 +119,7 @@ async def measure(pid: int, address: tuple[str, int], target: int) -> None:
     probed = await count_requests(target, "0") - probed
     print(
         f"  {probed / passed_s:,.0f} probes/s at {used_s / passed_s:.0%} of a core "
-        f"({used_s / probed * 1e6:.0f} µs each), {rss_mb(pid) - idle_mb:.0f} MB for all"
+        f"({used_s / probed * 1e6:.0f} µs each), {rss_mb(pid) - idle_mb:.0f} MB in total"
     )
 
     client = await Client().open(address)
@@ -127,7 +128,7 @@ async def measure(pid: int, address: tuple[str, int], target: int) -> None:
     while await client.passing() > COUNT - FAILING:
         await asyncio.sleep(0.1)
         assert time.monotonic() - began < 60
-    print(f"  the last of {FAILING} failures was known after {time.monotonic() - began:.1f} s")
+    print(f"  all {FAILING} failures were detected after {time.monotonic() - began:.1f} s")
 
 
 def main() -> None:

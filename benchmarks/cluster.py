@@ -1,20 +1,19 @@
-"""The same work on three nodes of ours, by raft and by paxos, and on three of etcd, in one run.
+"""Compare three-node Raft and Paxos clusters with a three-member etcd cluster.
 
-All nine processes' data is on the same disk, fsync on; one cluster runs at a time, each on fresh
-data.  Loads by ``load.c`` go to the leader.  Those by wrk go to the leader and to all members, and
-the faster counts.
+All members store their data on the same disk, with fsync enabled. One cluster runs at a time, and
+each starts empty. ``load.c`` sends its requests to the leader. wrk runs once against the leader and
+once against all members, and the faster result is used.
 
-    registrations   500 connections with one outstanding each.  etcd: puts of a value of the same
-                    size through its JSON gateway under wrk
-    one connection  one registration after the other.  etcd: one put after the other, by its gRPC
-                    interface
-    bulk            8 clients; ours keep 512 registrations outstanding each.  etcd: transactions of
-                    128 puts by its gRPC interface, 8 clients
-    resolves        10 instances over HTTP, linearizable, under wrk, 64 connections.  etcd: a range
-                    over 10 keys through its gateway (linearizable is its default)
+- registrations: 500 connections, each with one request in flight. etcd receives puts of the same
+  size from wrk, through its JSON gateway.
+- one connection: sequential registrations. etcd receives sequential puts over gRPC.
+- bulk: 8 clients, each with 512 registrations in flight. etcd receives transactions of 128 puts
+  from 8 gRPC clients.
+- resolves: linearizable HTTP reads of 10 instances, from wrk with 64 connections. etcd serves a
+  range of 10 keys through its gateway, which is linearizable by default.
 
-``WAYPOST_BENCH_ROUNDS`` and ``WAYPOST_BENCH_SECONDS`` say how long; the median of the ratios of the
-rounds counts, because the machine's speed drifts.
+``WAYPOST_BENCH_ROUNDS`` and ``WAYPOST_BENCH_SECONDS`` set the duration. The speed of a machine
+drifts, so the result is the median of the per-round ratios.
 """
 
 import json
@@ -34,15 +33,17 @@ ROUNDS = int(os.environ.get("WAYPOST_BENCH_ROUNDS", "3"))
 SECONDS = int(os.environ.get("WAYPOST_BENCH_SECONDS", "5"))
 ENGINES = ("raft", "paxos")
 Measure = tuple[float, float, str]
-"""Operations a second, p99 in milliseconds (0: not measured), and how."""
+"""Operations per second, the p99 in milliseconds (0 if not measured), and the route used."""
 
 
 def main() -> None:
     version = etcd_version()
     if not version:
-        print("etcd or wrk is not installed: apt-get install etcd-server wrk; skipped")
+        print("Skipped, because etcd or wrk is missing. Run 'apt-get install etcd-server wrk'.")
         return
-    print(f"{version}; {ROUNDS} rounds of {SECONDS} s each, in turn, each on fresh data")
+    print(
+        f"{version}. {ROUNDS} alternating rounds of {SECONDS} s, each with an empty data directory."
+    )
     rows: dict[str, dict[str, list[Measure]]] = {}
     for _ in range(ROUNDS):
         for name, (mine, theirs) in MEASURES.items():
@@ -53,7 +54,7 @@ def main() -> None:
             with etcd_cluster() as other:
                 row.setdefault("etcd", []).append(theirs(other))
             _show_row(name, {side: some[-1:] for side, some in row.items()}, "  ")
-    print("\nall rounds, median")
+    print("\nMedian of all rounds:")
     for name, row in rows.items():
         _show_row(name, row, "")
 
@@ -127,7 +128,7 @@ def _wrk_on(urls: list[str]) -> tuple[float, float]:
 
 
 def _at_once(runs: Sequence[Callable[[], tuple[float, float]]]) -> tuple[float, float]:
-    """Side by side: the sum of the rates, the worst of the p99s."""
+    """Run the loads concurrently, and return the sum of their rates and the worst p99."""
     found: list[tuple[float, float]] = []
     threads = [threading.Thread(target=lambda run=run: found.append(run())) for run in runs]
     for thread in threads:
@@ -135,7 +136,7 @@ def _at_once(runs: Sequence[Callable[[], tuple[float, float]]]) -> tuple[float, 
     for thread in threads:
         thread.join()
     if len(found) < len(runs):
-        raise RuntimeError("a run failed; its traceback says why")
+        raise RuntimeError("A load failed. See its traceback above.")
     return sum(rate for rate, _ in found), max(p99 for _, p99 in found)
 
 

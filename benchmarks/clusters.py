@@ -1,6 +1,7 @@
-"""Clusters of three to measure: ours and etcd, each member a process with a data directory.
+"""Three-node Waypost and etcd clusters for benchmarks.
 
-Both can be asked who leads, and have a member killed and started again.
+Each member is a process with its own data directory. Both kinds of cluster can report their leader
+and restart a member that was killed.
 """
 
 import base64
@@ -22,29 +23,30 @@ from waypost._cli.demo.ports import free_ports
 C = TypeVar("C", bound="Cluster")
 NAMES = ("a", "b", "c")
 START_S = 30.0
+"""The time limit for a server to start, with a wide margin for a busy machine."""
 
 
 class Cluster(Protocol):
-    """Three members."""
+    """A cluster of three members."""
 
     engine: str
     processes: "dict[str, subprocess.Popen[bytes]]"
 
     def start(self, name: str) -> None:
-        """Start a member, again if it ran before."""
+        """Start or restart a member."""
         ...
 
     def leader(self) -> str:
-        """The member that leads, by name; empty if nobody does."""
+        """Return the name of the leader, or an empty string if there is no leader."""
         ...
 
     def native(self, name: str) -> str:
-        """Where a member takes clients, as host:port."""
+        """Return the client address of a member, as host:port."""
         ...
 
 
 class OurCluster:
-    """``waypost serve --cluster``, three times."""
+    """Three ``waypost serve --cluster`` processes."""
 
     def __init__(self, engine: str, directory: Path, python: str = PYTHON, *options: str) -> None:
         self._options = options
@@ -95,7 +97,7 @@ class OurCluster:
 
 
 class EtcdCluster:
-    """etcd, three times, with its defaults: heartbeat 100 ms, election 1,000 ms."""
+    """Three etcd processes with the default heartbeat (100 ms) and election timeout (1,000 ms)."""
 
     engine = "etcd"
 
@@ -133,7 +135,7 @@ class EtcdCluster:
 
 @contextlib.contextmanager
 def our_cluster(engine: str, python: str = PYTHON) -> Iterator[OurCluster]:
-    """Three nodes of ours; ``python`` says of which build."""
+    """Run a three-node Waypost cluster, using the build that is installed in ``python``."""
     with _directory() as directory, _running(OurCluster(engine, directory, python)) as cluster:
         yield cluster
 
@@ -159,7 +161,7 @@ def _running(cluster: C) -> Iterator[C]:
 
 
 def takes_writes(cluster: Cluster) -> bool:
-    """Whether it has a leader, and a member that is up takes a write."""
+    """Return True if the cluster has a leader that accepts a write."""
     leader = cluster.leader()
     if not leader:
         return False
@@ -179,7 +181,7 @@ def wait_for(is_so: Callable[[], bool], what: str) -> None:
     until = time.monotonic() + START_S
     while not is_so():
         if time.monotonic() > until:
-            raise RuntimeError(f"no {what} within {START_S:g} s")
+            raise RuntimeError(f"Timed out after {START_S:g} s while waiting for {what}.")
         time.sleep(0.05)
 
 

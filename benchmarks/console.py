@@ -1,7 +1,8 @@
-"""The history among 100,000 changes, and the console on 5,000 services with 100 changes a second.
+"""Measure history queries and the web console on a large, busy registry.
 
-It needs Chromium.  What a page costs is measured with its requests alone, five pages at a time,
-because a browser beside the node would slow the node down.
+The registry has 5,000 services and a history of 100,000 changes, and receives 100 more changes per
+second. The benchmark requires Chromium. A running browser would slow the node down, so the
+server-side cost of a page is measured by replaying its requests, at the rate of five open pages.
 """
 
 import asyncio
@@ -56,7 +57,7 @@ def main() -> None:
     with ours() as server:
         changing = threading.Thread(target=asyncio.run, args=[change(server, is_full, is_over)])
         changing.start()
-        print("making 100,000 changes …", flush=True)
+        print("Making 100,000 changes …", flush=True)
         try:
             assert is_full.wait(300)
             measure(server)

@@ -1,8 +1,9 @@
-"""Writes through the Consul door, beside a real Consul with one durable server.
+"""Compare writes through Waypost's Consul API with a single durable Consul server.
 
-``wrk`` keeps 64 requests outstanding.  Loading is one client that sends transactions of 50
-instances, from 10,000 instances to 100,000.  A server that takes more than ``LOADING_S_MAX`` is
-judged by its rate up to then.  ``WAYPOST_BENCH_CONSUL`` names Consul's program.
+``wrk`` keeps 64 requests in flight. In the loading benchmark, one client grows the catalog from
+10,000 to 100,000 instances in transactions of 50. If a server needs more than ``LOADING_S_MAX``
+seconds, its rate up to that point is reported. Set ``WAYPOST_BENCH_CONSUL`` to the Consul
+executable.
 """
 
 import contextlib
@@ -23,13 +24,14 @@ from waypost._cli.demo.ports import free_ports
 
 PROGRAM = shutil.which(os.environ.get("WAYPOST_BENCH_CONSUL", "consul"))
 LOADING_S_MAX = 12
+"""The time limit for loading, so that a slow server does not prolong every round."""
 _SERVICE = """"ID":"i' .. n .. '","Port":8080,"Tags":["v1"]"""
 REQUESTS = {
     "Consul: key put": "'/v1/kv/k/' .. n % 1000, nil, string.format('%040d', n)",
-    "Consul: register by catalog": """'/v1/catalog/register', nil,
+    "Consul: catalog register": """'/v1/catalog/register', nil,
         '{"Node":"m' .. n % 100 .. '","Address":"127.1.0.1","SkipNodeUpdate":true,' ..
         '"Service":{"Service":"s' .. n % 100 .. '",""" + _SERVICE + "}}'",
-    "Consul: register by agent": """'/v1/agent/service/register', nil,
+    "Consul: agent register": """'/v1/agent/service/register', nil,
         '{"Name":"s' .. n % 100 .. '","Address":"127.1.0.1",""" + _SERVICE + "}'",
 }  # fmt: skip
 
@@ -77,7 +79,7 @@ def _transact(connection: http.client.HTTPConnection, operations: object) -> Non
     response = connection.getresponse()
     body = response.read()
     if response.status != 200:
-        raise OSError(f"a transaction was answered with {response.status}: {body[:300]!r}")
+        raise OSError(f"A transaction failed with status {response.status}: {body[:300]!r}")
 
 
 @contextlib.contextmanager

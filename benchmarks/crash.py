@@ -1,4 +1,4 @@
-"""What the crash tests measure, with their figures shown."""
+"""Run the crash tests and show the measurements that they print."""
 
 import subprocess
 import sys

@@ -1,8 +1,8 @@
-"""Thousands of clients on three nodes: how soon all are back when nodes fail, and how they spread.
+"""Measure how fast thousands of clients recover from node failures, and how evenly they spread.
 
-Each client registers one instance and watches another service, over connections of its own.  They
-run in three processes beside the nodes, so the machine's processors are what they wait for.
-``WAYPOST_BENCH_CLIENTS`` says how many.
+Each client has its own connection to a three-node cluster, registers one instance and watches
+another service. The clients run in three processes on the same machine as the nodes, so the CPU is
+the bottleneck. Set ``WAYPOST_BENCH_CLIENTS`` to change the number of clients.
 """
 
 import asyncio
@@ -25,9 +25,13 @@ CLIENTS = int(os.environ.get("WAYPOST_BENCH_CLIENTS", "6000"))
 SERVICES = 200
 PROCESSES = 3
 REGISTERED_S_MAX = 600.0
+"""The time limit for the initial registration, which takes minutes on two cores."""
 BACK_S_MAX = 120.0
+"""The time limit for recovering from a fault, far above the expected few seconds."""
 STEADY_S = 3.0
+"""How long all sessions must stay attached, so that a brief recovery does not count."""
 SPREAD_S = 60.0
+"""The time that the nodes get to rebalance their clients after a rolling restart."""
 
 
 def main() -> None:
@@ -38,7 +42,7 @@ def main() -> None:
             clients = subprocess.Popen([PYTHON, "-m", "benchmarks.crowd", *numbers])
             stack.callback(clients.wait)
             stack.callback(clients.kill)
-        _show(cluster, "all registered", began, REGISTERED_S_MAX)
+        _show(cluster, "initial registration", began, REGISTERED_S_MAX)
 
         leader = cluster.leader()
         began = _kill(cluster, [leader])
@@ -49,19 +53,19 @@ def main() -> None:
             cluster.processes[name].wait()
             cluster.start(name)
             wait_for(lambda: takes_writes(cluster), "a leader")
-        _show(cluster, "a rolling restart", time.monotonic())
+        _show(cluster, "rolling restart", time.monotonic())
         time.sleep(SPREAD_S)
-        _show(cluster, "a minute later", time.monotonic())
+        _show(cluster, "one minute later", time.monotonic())
 
         stopped, began = cluster.processes[cluster.leader()], time.monotonic()
         stopped.send_signal(signal.SIGSTOP)
         time.sleep(5)
         stopped.send_signal(signal.SIGCONT)
-        _show(cluster, "the leader stopped for 5 s", began)
+        _show(cluster, "leader paused for 5 s", began)
         began = _kill(cluster, NAMES)
         for name in NAMES:
             cluster.start(name)
-        _show(cluster, "a power cut", began)
+        _show(cluster, "kill -9 of all nodes", began)
 
 
 def _kill(cluster: OurCluster, names: "list[str] | tuple[str, ...]") -> float:
@@ -73,22 +77,24 @@ def _kill(cluster: OurCluster, names: "list[str] | tuple[str, ...]") -> float:
 
 
 def _show(cluster: OurCluster, what: str, began: float, s_max: float = BACK_S_MAX) -> None:
-    """Wait until every client's session is at a node and stays there; tell how long it took."""
+    """Wait until every client has a stable session, then print how long that took."""
     back = time.monotonic()
     while time.monotonic() - back < STEADY_S:
         if time.monotonic() - began > s_max:
-            print(f"  {what}: not all are back after {s_max:g} s: {_sessions(cluster)}")
+            print(f"  {what}: some clients are missing after {s_max:g} s: {_sessions(cluster)}")
             return
         time.sleep(0.1)
         if sum(_sessions(cluster).values()) < CLIENTS:
             back = time.monotonic()
     shares = ", ".join(f"{name} {count}" for name, count in _sessions(cluster).items())
     most = max(_memory_mb(each.pid) for each in cluster.processes.values() if each.poll() is None)
-    print(f"  {what}: all back after {back - began:.1f} s; {shares}; {most} MB at most", flush=True)
+    print(
+        f"  {what}: all connected after {back - began:.1f} s ({shares}), peak {most} MB", flush=True
+    )
 
 
 def _sessions(cluster: OurCluster) -> dict[str, int]:
-    """How many clients' sessions each node has that answers."""
+    """Return the number of client sessions on each reachable node."""
     found = {}
     for name in NAMES:
         with contextlib.suppress(OSError):
@@ -108,7 +114,7 @@ def _memory_mb(pid: int) -> int:
 
 
 async def _clients(first: int, address: str) -> None:
-    """Every third client, from this one on, until the process is killed."""
+    """Run every third client, starting at index ``first``, until the process is killed."""
     async with contextlib.AsyncExitStack() as stack:
         for number in range(first, CLIENTS, PROCESSES):
             client = await stack.enter_async_context(waypost.connect(address, cache_dir=None))
@@ -120,5 +126,5 @@ async def _clients(first: int, address: str) -> None:
 
 
 if __name__ == "__main__":
-    logging.getLogger("waypost").setLevel(logging.CRITICAL)  # it is about losing nodes
+    logging.getLogger("waypost").setLevel(logging.CRITICAL)  # Lost connections are expected.
     asyncio.run(_clients(int(sys.argv[1]), sys.argv[2]))

@@ -1,11 +1,12 @@
-"""Queries a second that the DNS door answers, and how many it loses, under dnsperf.
+"""Measure the throughput and query loss of the DNS API with dnsperf.
 
-A service of ten instances on one durable node, asked for addresses and for places (SRV) in turn;
-first as it is, then while one of its instances changes every second, then asked for what is not
-there.  dnsperf, on the same machine, keeps 200 queries on their way from four sockets: it takes a
-good part of two cores for itself.
+One durable node serves a service with ten instances. The first run alternates A and SRV queries.
+The second run repeats them while one instance changes every second, and the third queries a name
+that does not exist. dnsperf keeps 200 queries in flight on four sockets. It runs on the same
+machine and uses a large share of two cores.
 
-Needs dnsperf (Debian's package of that name).  ``WAYPOST_BENCH_SECONDS`` says how long each takes.
+Requires dnsperf (the Debian package ``dnsperf``). ``WAYPOST_BENCH_SECONDS`` sets the duration of
+each run.
 """
 
 import json
@@ -28,23 +29,23 @@ _FIGURES = re.compile(r"Queries (sent|completed|lost|per second): +([\d.]+)")
 
 def main() -> None:
     if shutil.which("dnsperf") is None:
-        raise SystemExit("dnsperf is not installed: apt-get install dnsperf")
+        raise SystemExit("dnsperf is not installed. Run 'apt-get install dnsperf'.")
     with ours() as server:
         register(server)
-        _show("A and SRV of ten instances", server, f"{NAME} A\n{NAME} SRV\n")
+        _show("A and SRV, ten instances", server, f"{NAME} A\n{NAME} SRV\n")
         is_over = threading.Event()
         changing = threading.Thread(target=_change, args=(server, is_over))
         changing.start()
         try:
-            _show("the same, one changes every second", server, f"{NAME} A\n{NAME} SRV\n")
+            _show("A and SRV, one change per second", server, f"{NAME} A\n{NAME} SRV\n")
         finally:
             is_over.set()
             changing.join()
-        _show("a name that is not there", server, "nobody.service.waypost A\n")
+        _show("nonexistent name", server, "missing.service.waypost A\n")
 
 
 def register(server: Ours) -> None:
-    """The service that is asked for."""
+    """Register the instances of the service that the benchmark queries."""
     for number in range(INSTANCES):
         _put(server, number, "0")
 
@@ -77,7 +78,7 @@ def _show(what: str, server: Ours, queries: str) -> None:
 
 
 def query(server: Ours, queries: str, seconds: str) -> dict[str, float]:
-    """What dnsperf counts: queries ``sent``, ``lost`` and ``per second``."""
+    """Run dnsperf and return its statistics, including ``sent``, ``lost`` and ``per second``."""
     host, port = server.dns.rsplit(":", 1)
     with tempfile.TemporaryDirectory() as directory:
         request = Path(directory, "queries")

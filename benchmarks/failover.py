@@ -1,13 +1,12 @@
-"""How long nobody is answered when the leader is killed: ours by raft and by paxos, and etcd.
+"""Measure the write outage after the leader is killed, for Raft, Paxos and etcd.
 
-An open-loop client sends 200 writes a second, whatever becomes of the earlier ones, and tries each
-again until it is acknowledged.  Every few seconds the leader gets SIGKILL; counted is the longest
-time without an acknowledgement from just before the kill on.  Then the member is started again,
-on the data that it had.
+An open-loop client sends 200 writes per second without waiting for earlier writes, and retries each
+write until it is acknowledged. Every few seconds, the leader is killed with SIGKILL and later
+restarted with its data. The result is the longest gap between acknowledgments around each kill.
 
-Ours goes through the client library with the addresses of all three.  etcd's client is grpcio,
-asking the members in turn and going on to the next after a failure or a second without an answer.
-``WAYPOST_BENCH_KILLS`` says how often.
+Waypost is accessed through the client library, with the addresses of all three nodes. etcd is
+accessed through grpcio, moving to the next member after an error or a one-second timeout.
+``WAYPOST_BENCH_KILLS`` sets the number of kills.
 """
 
 import asyncio
@@ -38,21 +37,24 @@ KILLS = int(os.environ.get("WAYPOST_BENCH_KILLS", "20"))
 ETCD_KILLS = max(1, KILLS // 4)
 RATE = 200
 BEFORE_S = 1.0
+"""The pause before each kill, so that writes are flowing steadily when the leader dies."""
 AFTER_S = 3.0
+"""The minimum observation time after a kill. It exceeds etcd's election timeout."""
 GIVE_UP_S = 15.0
+"""The deadline of a write. It allows for several failed elections."""
 INSTANCES = 64
 Send = Callable[[int], Awaitable[None]]
 Opening = Callable[[], AbstractAsyncContextManager[Send]]
 
 
 def main() -> None:
-    logging.getLogger("waypost").setLevel(logging.ERROR)  # losing the leader is what it is about
-    print(f"open loop, {RATE} writes/s; from the last answer before to the first after a SIGKILL")
+    logging.getLogger("waypost").setLevel(logging.ERROR)  # Lost connections are expected.
+    print(f"Longest gap between responses around a SIGKILL, at {RATE} writes/s (open loop):")
     for engine in ("raft", "paxos"):
         with our_cluster(engine) as cluster:
             _show(engine, asyncio.run(_kills(cluster, _through_the_library(cluster), KILLS)))
     if not etcd_version():
-        print("etcd is not installed: apt-get install etcd-server; skipped")
+        print("Skipped etcd, which is not installed. Run 'apt-get install etcd-server'.")
         return
     with etcd_cluster() as other:
         _show("etcd", asyncio.run(_kills(other, _through_grpc(other), ETCD_KILLS)))
@@ -84,11 +86,11 @@ async def _kills(cluster: Cluster, opening: Opening, kills: int) -> tuple[list[f
             await asyncio.sleep(AFTER_S)
             while not any(at > killed + AFTER_S / 2 for at in load.completed[-1:]):
                 if time.perf_counter() > killed + GIVE_UP_S:
-                    raise RuntimeError(f"nobody was answered within {GIVE_UP_S:g} s")
+                    raise RuntimeError(f"No write was acknowledged within {GIVE_UP_S:g} s.")
                 await asyncio.sleep(0.05)
             gaps.append(load.longest_gap(killed - BEFORE_S / 2, time.perf_counter()))
             cluster.start(leader)
-            await asyncio.to_thread(wait_for, lambda: takes_writes(cluster), "leader")
+            await asyncio.to_thread(wait_for, lambda: takes_writes(cluster), "a leader")
             await asyncio.sleep(BEFORE_S)
         load.is_running = False
         await sending
@@ -96,7 +98,7 @@ async def _kills(cluster: Cluster, opening: Opening, kills: int) -> tuple[list[f
 
 
 class _OpenLoop:
-    """Sends at its rate, and notes when it was answered."""
+    """Sends writes at a fixed rate and records the time of each acknowledgment."""
 
     def __init__(self) -> None:
         self.completed: list[float] = []

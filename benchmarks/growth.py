@@ -1,8 +1,8 @@
-"""What each operation of each door costs at 100, 10,000 and 1,000,000 instances.
+"""Measure the cost of every API operation at 100, 10,000 and 1,000,000 instances.
 
-Three durable registries are asked in turn.  The cost is the processor time of the event loop, as
-the median of the rounds; an index that is built on first use is built before them.  For answers
-that grow with the registry, what counts is how long another client waits meanwhile.
+Three durable registries are queried in turn. The cost is the CPU time of the event loop, as the
+median of all rounds. Lazily built indexes are built before the first round. For responses that grow
+with the registry, the benchmark reports how long they block another client.
 """
 
 import contextlib
@@ -21,23 +21,24 @@ from waypost._protocol import wire
 SIZES = (100, 10_000, int(os.environ.get("WAYPOST_SCALE", "1000000")))
 ROUNDS = 21
 GROWTH_MAX = 2.0
+"""The highest acceptable cost ratio between sizes. It allows for CPU cache misses."""
 
 
 def main() -> None:
     with contextlib.ExitStack() as stack:
         registries = [stack.enter_context(ours("--xds-port", "0")) for _ in SIZES]
         for registry, size in zip(registries, SIZES, strict=True):
-            print(f"registering {size:,} instances …", flush=True)
+            print(f"Registering {size:,} instances …", flush=True)
             with _api_clients(registry) as clients:
                 commands = contents(size)
                 while some := list(islice(commands, 2_000)):
                     clients.native(wire.WRITE, some)
-        print(f"\n{f'the first time at {SIZES[-1]:,}, if it is slow':72}  takes   others wait")
+        print(f"\n{f'slow first calls at {SIZES[-1]:,} instances':72}   time blocks others")
         with _api_clients(registries[-1]) as clients:
             for name, operation in clients.short():
                 _show_wait(registries[-1], name, operation, from_s=0.2)
         _show_growth(registries)
-        print(f"\n{f'long answers at {SIZES[-1]:,}':72}  takes   others wait")
+        print(f"\n{f'large responses at {SIZES[-1]:,} instances':72}   time blocks others")
         with _api_clients(registries[-1]) as clients:
             for name, operation in clients.long():
                 _show_wait(registries[-1], name, operation)
@@ -66,7 +67,7 @@ def _show_growth(registries: list[Ours]) -> None:
 
 
 def _loop_us(registry: Ours) -> float:
-    time.sleep(0.0005)  # the kernel counts when the thread has gone to sleep
+    time.sleep(0.0005)  # The kernel updates the counter only when the thread sleeps.
     return int(Path(f"/proc/{registry.process.pid}/schedstat").read_text().split()[0]) / 1000
 
 

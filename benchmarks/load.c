@@ -1,12 +1,13 @@
-/* A load that takes little processor time, for Waypost's native protocol and for gRPC alike.
+/* A low-overhead load generator for Waypost's native protocol and for gRPC.
  *
  *     load native|grpc|nacos PORT SECONDS WINDOW < REQUESTS
  *
- * load.py makes the requests.  Each connection sends its own in turn, WINDOW of them outstanding,
- * and counts up every "v00000000" in them, so that each is a real change.  It prints a line when
- * the warm-up is over, and at the end the requests a second and their p99 in milliseconds.
+ * load.py builds the requests. Each connection cycles through its own list and keeps WINDOW
+ * requests in flight. Every "v00000000" in a request is replaced with a counter, so that each write
+ * changes something. The program prints one line after the warm-up. At the end, it prints the
+ * requests per second and their p99 latency in milliseconds.
  *
- * The frames of both protocols have a head of nine bytes, whose last four are an id.
+ * In both protocols, a frame has a nine-byte header whose last four bytes are an id.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -59,7 +60,7 @@ static double now(void) {
 static uint32_t read_number(void) {
     uint32_t number;
     if (!fread(&number, sizeof number, 1, stdin))
-        errx(1, "the requests end early");
+        errx(1, "unexpected end of input");
     return number;
 }
 
@@ -67,7 +68,7 @@ static Request read_request(void) {
     Request request = {.size = read_number()};
     uint8_t *at = request.bytes = malloc(request.size), *end = at + request.size;
     if (!fread(at, request.size, 1, stdin))
-        errx(1, "the requests end early");
+        errx(1, "unexpected end of input");
     while (request.version_count < VERSIONS_MAX && (at = memmem(at, end - at, "v00000000", 9)))
         request.versions[request.version_count++] = ++at;
     return request;
@@ -86,7 +87,7 @@ static void send_bytes(Connection *to, const void *bytes, size_t size) {
 
 static void send_next(Connection *to) {
     Request *request = &to->requests[to->sent % to->count];
-    uint32_t id = htonl(2 * to->sent + (is_nacos ? 3 : 1)); /* Nacos' greeting opens stream 1 */
+    uint32_t id = htonl(2 * to->sent + (is_nacos ? 3 : 1)); /* Nacos setup uses stream 1. */
     for (uint32_t at = 0; at < request->size; at += size_of(request->bytes + at))
         memcpy(request->bytes + at + 5, &id, 4);
     char version[16];
@@ -97,7 +98,7 @@ static void send_next(Connection *to) {
     send_bytes(to, request->bytes, request->size);
 }
 
-/* The first answer is that to the greeting. */
+/* Record a response and refill the window. The handshake response is not timed. */
 static void completed(Connection *from) {
     if (from->is_ready)
         samples[responses++ % SAMPLES_MAX] = now() - from->sent_at[from->completed++ % WINDOW_MAX];
@@ -114,7 +115,7 @@ static void take_native(Connection *from, uint8_t *frame, uint32_t size) {
     } else if (kind == OUTCOMES || kind == RESOLVED) {
         completed(from);
     } else if (kind != WELCOME && kind != GOING) {
-        errx(1, "a frame of kind %d: %.*s", kind, size - HEAD, frame + HEAD);
+        errx(1, "unexpected frame of kind %d: %.*s", kind, size - HEAD, frame + HEAD);
     }
 }
 
@@ -122,13 +123,13 @@ static void take_grpc(Connection *from, uint8_t *frame, uint32_t size) {
     uint8_t kind = frame[3];
     bool is_end_or_ack = frame[4] & 1;
     if (kind == H2_RESET || kind == H2_GOAWAY)
-        errx(1, "the server has ended a call or the connection");
+        errx(1, "the server reset a stream or sent GOAWAY");
     if (is_nacos && kind == H2_DATA && !memmem(frame, size, "\"success\":true", 14))
-        errx(1, "a request was refused");
+        errx(1, "the server rejected a request");
     from->has_data |= kind == H2_DATA;
     if (kind == H2_HEADERS && is_end_or_ack) {
         if (!from->has_data)
-            errx(1, "a call has failed");
+            errx(1, "a gRPC call failed");
         from->has_data = false;
         completed(from);
     } else if (kind == H2_PING && !is_end_or_ack) {
@@ -144,7 +145,7 @@ static void take_grpc(Connection *from, uint8_t *frame, uint32_t size) {
 static void receive(Connection *from) {
     ssize_t got = read(from->socket, from->input + from->filled, INPUT_BYTES - from->filled);
     if (got <= 0)
-        errx(1, "the server has hung up");
+        errx(1, "the server closed the connection");
     uint8_t *at = from->input, *end = at + from->filled + got;
     for (; end - at >= HEAD && end - at >= size_of(at); at += size_of(at))
         (is_grpc ? take_grpc : take_native)(from, at, size_of(at));
@@ -153,7 +154,7 @@ static void receive(Connection *from) {
 
 static void open_connection(int poll, int port) {
     Connection *to = calloc(1, sizeof *to);
-    Request greeting = read_request();
+    Request handshake = read_request();
     to->requests = calloc(to->count = read_number(), sizeof(Request));
     for (uint32_t i = 0; i < to->count; i++)
         to->requests[i] = read_request();
@@ -163,7 +164,7 @@ static void open_connection(int poll, int port) {
         err(1, "connect");
     setsockopt(to->socket, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     epoll_ctl(poll, EPOLL_CTL_ADD, to->socket, &(struct epoll_event){EPOLLIN, {.ptr = to}});
-    send_bytes(to, greeting.bytes, greeting.size);
+    send_bytes(to, handshake.bytes, handshake.size);
 }
 
 static double run(int poll, double seconds) {

@@ -1,6 +1,7 @@
-"""Drives Waypost and etcd with ``load.c``, so that neither waits for its load.
+"""Generate load on Waypost and etcd with ``load.c``, so that the client is not the bottleneck.
 
-Both get changes of some ten thousand instances or keys.  A bulk request has 128 of them.
+Both servers receive updates to about ten thousand instances or keys. A bulk request contains 128
+updates.
 """
 
 import json
@@ -22,13 +23,14 @@ from waypost.model import Instance
 INSTANCES = 10_240
 BULK = 128
 _H2_FRAME_BYTES = 16_384
+"""The default maximum frame size of HTTP/2 (RFC 9113, 4.2)."""
 
 
 class Shape(NamedTuple):
     connections: int
     per_request: int
     window: int
-    """Requests that each connection to Waypost has outstanding.  A call of gRPC is always alone."""
+    """The requests in flight per Waypost connection. Loads on etcd always use 1."""
 
 
 SINGLE = Shape(500, 1, 1)
@@ -39,11 +41,11 @@ class Loaded(NamedTuple):
     per_second: float
     p99_ms: float
     per_processor_s: float
-    """Of the process that was named; 0 if none was."""
+    """Operations per CPU second of the server process, or 0 if no process id was passed."""
 
 
 def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loaded:
-    """Register instances again and again, each connection with a session of its own."""
+    """Register instances repeatedly, using one session per connection."""
     tag = uuid.uuid4().hex[:8]
 
     def handshake(number: int) -> bytes:
@@ -60,7 +62,7 @@ def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loa
 
 
 def puts(address: str, shape: Shape, seconds: int) -> Loaded:
-    """The same on an etcd, by its gRPC interface: single puts, or transactions."""
+    """Write instances to etcd repeatedly over gRPC, as single puts or as transactions."""
 
     def request(_: int, instances: list[Instance]) -> bytes:
         if len(instances) == 1:
@@ -81,7 +83,7 @@ def instance(n: int) -> Instance:
 
 
 def key_and_value(given: Instance) -> tuple[bytes, bytes]:
-    """An instance as the users of etcd write it."""
+    """Encode an instance as a key and a JSON value, as etcd users typically do."""
     fields = ("host", "port", "zone", "tags", "version", "meta")
     value = json.dumps({name: getattr(given, name) for name in fields}, separators=(",", ":"))
     return f"/services/{given.service}/{given.id}".encode(), value.encode()
@@ -93,7 +95,7 @@ def put_request(given: Instance) -> bytes:
 
 
 def _field(number: int, content: bytes) -> bytes:
-    """A length-delimited protobuf field (protobuf encoding, "length-delimited records")."""
+    """Encode a length-delimited protobuf field."""
     size, length = len(content), b""
     while size > 127:
         length += bytes((size & 127 | 128,))
@@ -102,9 +104,9 @@ def _field(number: int, content: bytes) -> bytes:
 
 
 def grpc_call(path: str, message: bytes, stream: int = 0) -> bytes:
-    """The frames of one call: RFC 9113, with literal headers (RFC 7541, 6.2.2).
+    """Encode a gRPC call as HTTP/2 frames (RFC 9113) with literal headers (RFC 7541, 6.2.2).
 
-    With the id of a ``stream``, the call stays open.
+    If a ``stream`` id is passed, the stream is left open.
     """
     headers = {
         ":method": "POST",
@@ -135,7 +137,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _h2(4, 0, b"") + _NO_LIMIT
 def requests_of(
     shape: Shape, handshake: Callable[[int], bytes], request: Callable[[int, list[Instance]], bytes]
 ) -> bytes:
-    """What ``load.c`` reads: counts and sizes are 32 bits each."""
+    """Build the standard input of ``load.c``. Counts and sizes are 32-bit integers."""
     number = struct.Struct("I").pack
     instances = map(instance, range(INSTANCES))
     count = INSTANCES // shape.connections // shape.per_request
@@ -171,6 +173,6 @@ def run(
         figures = process.stdout.readline().split()
         spent = pid and processor_s(pid) - before
     if process.returncode:
-        raise RuntimeError(f"the load on {address} has failed; its standard error says why")
+        raise RuntimeError(f"The load generator failed against {address}. See its error above.")
     rate = float(figures[0]) * shape.per_request
     return Loaded(rate, float(figures[1]), spent and rate * seconds / spent)

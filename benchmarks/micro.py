@@ -1,4 +1,4 @@
-"""Parts alone: the policies, the catalog, the log."""
+"""Run the microbenchmarks of the balancing policies, the catalog and the write-ahead log."""
 
 import subprocess
 import sys

@@ -1,10 +1,11 @@
-"""What the catalog costs: time per command, bytes per instance, and the longest pause of a dump.
+"""Measure the catalog's time per command, memory per instance and longest pause during a dump.
 
     python benchmarks/micro_catalog.py [INSTANCES] [--services N] [--per-session N] [--json]
 
-Commands are applied from their bytes, as a replica does it, and only ``apply`` is timed.
-Times are processor time; memory is the growth of the resident set from an empty catalog
-to a full one: records, sessions and history.  The garbage collector is off, as in band in a node.
+Commands are applied from their encoded form, as on a replica, and only ``apply_entry`` is timed.
+All times are CPU times. Memory use is the growth of the resident set from an empty catalog to a
+full one, including records, sessions and history. The garbage collector is disabled, because a node
+does not run it while applying entries.
 """
 
 import argparse
@@ -35,7 +36,7 @@ ZONES = ("zone-a", "zone-b", "zone-c")
 
 
 def instance(number: int, services: int, incarnation: int = 0, weight: float = 1.0) -> Instance:
-    """Make a realistic instance: 24 characters of id, two tags, two pairs of metadata."""
+    """Return a realistic instance with a 24-character id, two tags and two metadata pairs."""
     return Instance(
         f"service-{number % services:04d}",
         f"i-{number * 2654435761 % 2**88:022x}",
@@ -51,7 +52,7 @@ def instance(number: int, services: int, incarnation: int = 0, weight: float = 1
 
 
 class Bench:
-    """One catalog, and the figures taken so far."""
+    """A catalog and the measurements taken on it so far."""
 
     def __init__(self, instances: int, services: int, per_session: int) -> None:
         self.catalog = Catalog()
@@ -64,9 +65,10 @@ class Bench:
         return f"session-{number // self.per_session:016x}"
 
     def run(self, name: str, commands: Iterator[Command], origins: int = 0) -> float:
-        """Apply commands in batches; note the nanoseconds for each under ``name``.
+        """Apply commands in batches, and record the nanoseconds per command under ``name``.
 
-        With ``origins``, each command is a write of its own, of one of so many clients in turn.
+        If ``origins`` is set, each command is a separate write, and the writes rotate through that
+        number of clients. Return the duration of the slowest batch in milliseconds.
         """
         spent = applied = longest = 0
         while part := [command for _, command in zip(range(BATCH), commands, strict=False)]:
@@ -89,7 +91,7 @@ class Bench:
         return longest / 1e6
 
     def commands(self) -> None:
-        """Time each command over all instances, or a sample of them."""
+        """Time each kind of command, on all instances or on a sample."""
         sample = min(self.instances, 200_000)
         before = resident()
         sessions = -(-self.instances // self.per_session)
@@ -141,7 +143,7 @@ class Bench:
         return instance(number, self.services, held.incarnation, weight)
 
     def snapshots(self) -> None:
-        """Time a dump in steps, alone and with writes between them, and a load."""
+        """Time an incremental dump with and without concurrent writes, then time a load."""
         chunks = self.dump("dump")
         size = sum(map(len, chunks))
         self.figures["snapshot_bytes_per_instance"] = round(size / self.instances)
@@ -168,7 +170,8 @@ class Bench:
         while True:
             if writes:
                 number += 1
-                # Spread over services and sessions, so that each one captures something anew.
+                # Spread the writes over services and sessions, so that each write forces the dump
+                # to capture more state.
                 each = self.known(number * 7919 % self.instances, weight=float(number % 9))
                 session = self.session(number * 7919 % self.instances)
                 part: list[Command] = [
@@ -194,16 +197,16 @@ class Bench:
 
 
 def resident() -> int:
-    """Tell the resident set of this process, in bytes."""
+    """Return the resident set size of this process, in bytes."""
     with open("/proc/self/statm") as statm:
         return int(statm.read().split()[1]) * os.sysconf("SC_PAGESIZE")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="What the catalog costs.")
+    parser = argparse.ArgumentParser(description="Measure the CPU and memory use of the catalog.")
     parser.add_argument("instances", type=int, nargs="?", default=100_000)
-    parser.add_argument("--services", type=int, default=0, help="one per thousand instances")
-    parser.add_argument("--per-session", type=int, default=1, help="instances of a session")
+    parser.add_argument("--services", type=int, default=0, help="default: one per 1,000 instances")
+    parser.add_argument("--per-session", type=int, default=1, help="instances per session")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     gc.disable()

@@ -1,11 +1,10 @@
-"""What choosing an instance costs: a pick, a whole call's bookkeeping, and a change of the set.
+"""Measure the cost of a pick, of the bookkeeping for a whole call, and of a pool update.
 
     python benchmarks/micro_pick.py [--json]
 
-Prints a table on a terminal, and JSON when piped or asked for it.  Each figure is the best of
-many short repeats, since whatever else runs on the machine can only make a repeat slower.  The yard
-is a fixed piece of plain Python, measured in turn with the rest: to compare machines, or moments
-of a busy one, compare in yards.
+The output is a table on a terminal, and JSON otherwise. Each figure is the best of many short runs,
+because other programs can only make a run slower. A fixed Python workload is measured in the same
+rounds as a baseline. Divide by the baseline to compare results between machines or between runs.
 """
 
 import argparse
@@ -32,11 +31,11 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
     instances: int
     pick_ns: float
     call_ns: float
-    """Of pick, start and finish together."""
+    """The combined time of ``pick``, ``start`` and ``finish``."""
     replace_ms: float
-    """Of a change of one weight, with everything that follows from it."""
+    """The time to update the pool after the weight of one instance changes."""
     baseline_ns: float
-    """Of the yard, measured at the same time."""
+    """The time of the baseline workload in the same run."""
 
 
 def records(n: int) -> list[Record]:
@@ -59,9 +58,9 @@ def with_weight(record: Record, weight: float) -> Record:
 
 
 def busy_pool(policy: str, n: int) -> Pool:
-    """A pool as it is under load: estimates differ, and some calls are open.
+    """Return a pool in a typical busy state, with varied latencies and calls in flight.
 
-    The largest also has a zone that spills over, instances that are ejected, and load weights.
+    The largest pool also has ejected instances, load weights and a zone that spills over.
     """
     rng = Random(1)
     pool = Pool(
@@ -82,7 +81,7 @@ def busy_pool(policy: str, n: int) -> Pool:
 
 
 def ns_each(run: Callable[[], object], times: int) -> float:
-    """Nanoseconds for each of so many runs, the loop around them included."""
+    """Return the mean nanoseconds per call of ``run``, including the loop overhead."""
     began = time.perf_counter_ns()
     for _ in repeat(None, times):
         run()
@@ -90,7 +89,7 @@ def ns_each(run: Callable[[], object], times: int) -> float:
 
 
 class Baseline:
-    """A fixed piece of plain Python: a method call, attributes, integer and float arithmetic."""
+    """A fixed Python workload of a method call, attribute accesses and arithmetic."""
 
     __slots__ = ("at", "step")
 
@@ -104,7 +103,7 @@ class Baseline:
 
 
 def best(*runs: Callable[[], object], repeats: int = REPEATS, times: int = TIMES) -> list[float]:
-    """Nanoseconds of each: the best of its repeats, which take turns."""
+    """Time the functions in alternating rounds, and return each one's best time in nanoseconds."""
     rounds = [[ns_each(run, times) for run in runs] for _ in range(repeats)]
     return [min(figures) for figures in zip(*rounds, strict=True)]
 
@@ -133,8 +132,8 @@ def measure(policy: str, n: int) -> Figure:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="What choosing an instance costs.")
-    parser.add_argument("--json", action="store_true", help="print JSON, also on a terminal")
+    parser = argparse.ArgumentParser(description="Measure the cost of picking an instance.")
+    parser.add_argument("--json", action="store_true", help="print JSON even on a terminal")
     as_json = parser.parse_args().json or not sys.stdout.isatty()
     figures = [measure(policy, n) for policy in POLICIES for n in SIZES]
     python = f"{platform.python_implementation()} {platform.python_version()}"
@@ -143,7 +142,9 @@ def main() -> None:
         print(json.dumps({"python": python, "figures": rows}, indent=2))
         return
     print(f"{python}, {platform.machine()}\n")
-    print(f"{'policy':<20} {'instances':>9} {'pick':>9} {'call':>9} {'replace':>11} {'yard':>9}")
+    print(
+        f"{'policy':<20} {'instances':>9} {'pick':>9} {'call':>9} {'replace':>11} {'baseline':>9}"
+    )
     for f in figures:
         print(
             f"{f.policy:<20} {f.instances:>9,} {f.pick_ns:>6.0f} ns {f.call_ns:>6.0f} ns "

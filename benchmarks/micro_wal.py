@@ -1,10 +1,11 @@
-"""What the write-ahead log adds to a bare ``pwrite`` and ``fdatasync``, and what a core costs.
+"""Measure the overhead of the write-ahead log over a bare ``pwrite`` and ``fdatasync``.
 
     python benchmarks/micro_wal.py [directory] [--count N]
 
-Both loops run in turns on files of the same kind in the same directory, so that the noise of the
-disk hits both; the figure that matters is the ratio.  ``cpu`` is what the log itself costs,
-measured with a disk that does nothing.
+The two kinds of write alternate on similar files in the same directory, so disk noise affects both
+and their ratio is meaningful. The ``wal cpu`` column is the cost of the log itself, measured with a
+disk that discards all writes. The last line is the cost of a proposal in the single-node consensus
+core.
 """
 
 import os
@@ -26,7 +27,7 @@ SIZES = (100, 1_000, 20_000, 200_000)
 
 
 class NoDisk(SimDisk):
-    """Takes every write and keeps nothing of its bytes."""
+    """A disk that discards all writes."""
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:
         """Do nothing."""
@@ -111,14 +112,14 @@ def core_of_one(count: int) -> None:
             assert ready is not None
             core.applied(request_id, ready.commit)
 
-    print(f"\ncore of one, 1,000 B, propose to done: {timed(run) / count * 1e6:.1f} us of CPU")
+    print(f"\nSingle-node core, 1,000 B proposal: {timed(run) / count * 1e6:.1f} us of CPU")
 
 
 def main() -> None:
     arguments = [argument for argument in sys.argv[1:] if not argument.startswith("--")]
     count = int(sys.argv[sys.argv.index("--count") + 1]) if "--count" in sys.argv else 400
     with tempfile.TemporaryDirectory(dir=arguments[0] if arguments else ".") as root:
-        print(f"median of {count}, microseconds; ratio = wal / bare, in the same run")
+        print(f"Median of {count} writes, in microseconds. The ratio is wal / bare.")
         print(
             f"{'payload':>9} {'bare':>12} {'wal':>12} {'ratio':>8} {'wal cpu':>10} "
             f"{'encode':>10} {'verify':>10}"

@@ -1,9 +1,10 @@
-"""The Nacos door beside the native one, on one durable node.
+"""Compare the Nacos API with the native API on one durable node.
 
-rates    500 connections with one request each, by ``load.c``, in alternating rounds; every
-         registration is a change, and a query finds ten instances
-push     from before a registration until the last of 1,000 subscribers has the list
-crowd    the node's whole memory with 10,000 clients, each with an instance and a subscription
+- rates: ``load.c`` opens 500 connections, each with one request in flight, and the two APIs
+  alternate. Every registration changes an instance, and every query returns ten instances.
+- push: the time from sending a registration until all 1,000 subscribers have the new list.
+- crowd: the node's total memory use with 10,000 clients, each with one instance and one
+  subscription.
 """
 
 import asyncio
@@ -49,8 +50,8 @@ def rates() -> None:
         native, nacos = (statistics.median(pair[at].per_second for pair in rounds) for at in (0, 1))
         ratios = sorted(b.per_second / a.per_second for a, b in rounds)
         print(
-            f"   {what.__name__}: {nacos:,.0f}/s, native {native:,.0f}/s: "
-            f"{statistics.median(ratios):.2f} of it ({ratios[0]:.2f} to {ratios[-1]:.2f})"
+            f"   {what.__name__}: {nacos:,.0f}/s, native {native:,.0f}/s, ratio "
+            f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
         )
 
 
@@ -92,7 +93,7 @@ async def push(node: Ours) -> None:
     for port in range(1, 11):
         await provider.register("web", port)
     await asyncio.gather(*(each.subscribe("web") for each in subscribers))
-    gc.freeze()  # this process should not add pauses of its own
+    gc.freeze()  # Keep garbage collection pauses in this process out of the measurement.
     took_ms = []
     for weight in range(2, 2 + CHANGES):
         await asyncio.sleep(0.1)
@@ -104,8 +105,9 @@ async def push(node: Ours) -> None:
             assert pushed["serviceInfo"]["hosts"][0]["weight"] == weight
             each.acknowledge(pushed)
     print(
-        f"   push: the last of {SUBSCRIBERS:,} has it after {statistics.median(took_ms):.0f} ms, "
-        f"p99 {statistics.quantiles(took_ms, n=100)[-1]:.0f} ms"
+        f"   push: all {SUBSCRIBERS:,} subscribers updated after "
+        f"{statistics.median(took_ms):.0f} ms, p99 {statistics.quantiles(took_ms, n=100)[-1]:.0f} "
+        "ms"
     )
 
 
@@ -122,15 +124,15 @@ async def crowd(node: Ours) -> None:
     empty_mb = _peak_mb(pid)
     groups = await asyncio.gather(*map(ten_clients, range(CLIENTS // 10)))
     began, spent_s = time.monotonic(), processor_s(pid)
-    for _ in range(4):  # as real clients do, and for longer than a lease
+    for _ in range(4):  # Send health checks like real clients, for longer than one lease.
         checks = [peer.request("HealthCheckRequest") for peers in groups for peer in peers]
         await asyncio.gather(asyncio.sleep(5), *checks)
     share = (processor_s(pid) - spent_s) / (time.monotonic() - began)
     for service, peers in enumerate(groups):
         assert len(await peers[0].find(f"service-{service}")) == 10
     print(
-        f"   crowd: at most {_peak_mb(pid):.0f} MB with {CLIENTS:,} clients, {empty_mb:.0f} MB "
-        f"without; their health checks take {share:.0%} of a core"
+        f"   crowd: peak {_peak_mb(pid):.0f} MB with {CLIENTS:,} clients, {empty_mb:.0f} MB "
+        f"without. Their health checks use {share:.0%} of a core."
     )
 
 

@@ -1,7 +1,7 @@
-"""Every operation of every door, in an order in which they can be repeated.
+"""Every operation of every API, in an order that can be run repeatedly.
 
-Writes go to the service ``s0`` and to the node ``big``, which grow with the registry.  Reads ask
-for the service ``ten`` and the node ``small``, so that their answers stay the same.
+Writes go to the service ``s0`` and the node ``big``, which grow with the registry. Reads query the
+service ``ten`` and the node ``small``, so that the responses have a constant size.
 """
 
 import http.client
@@ -104,7 +104,7 @@ LONG_OVER_HTTP = (
     *("/v1/catalog/services", "/v1/catalog/nodes", "/v1/health/state/any"),
     *("/eureka/apps", "/eureka/apps/delta", "/api/v1/overview", "/metrics"),
 )
-"""Their answers grow with the registry."""
+"""The paths whose responses grow with the registry."""
 NATIVE: dict[str, tuple[int, object]] = {
     "attach": (wire.ATTACH, wire.AttachSession("mine", 3_600_000, 0)),
     "register": (wire.WRITE, [Register(Instance("s0", "one", "127.0.0.1", 9), "mine")]),
@@ -124,7 +124,11 @@ Operations = Iterator[tuple[str, Callable[[], object]]]
 
 
 def contents(count: int) -> Iterator[Command]:
-    """As many services as each has instances.  A tenth are on one node, and some have a check."""
+    """Yield the commands that fill a registry with about ``count`` instances.
+
+    The number of services equals the number of instances per service. A tenth of the instances are
+    on one node, and some have a health check.
+    """
     yield PutNode(NodeEntry("big", "127.250.0.1"))
     yield PutNode(NodeEntry("small", "127.250.0.2"))
     for n in range(10):
@@ -139,7 +143,7 @@ def contents(count: int) -> Iterator[Command]:
 
 
 class ApiClients:
-    """A client of each door of one registry.  An operation that fails raises an error."""
+    """Clients for all APIs of one registry. An operation raises an exception if it fails."""
 
     def __init__(self, native: str, web: str, dns: str, xds: str = "") -> None:
         self._native_address, self._dns, self._xds = _split(native), _split(dns), xds
@@ -170,7 +174,7 @@ class ApiClients:
 
     def long(self) -> Operations:
         yield "native list", partial(self.native, wire.LIST, 0)
-        yield "native watch of all", partial(self.native, wire.WATCH, wire.Watch(""))
+        yield "native watch of all services", partial(self.native, wire.WATCH, wire.Watch(""))
         for path in LONG_OVER_HTTP:
             yield f"GET {path}", partial(self.http, f"GET {path}")
 

@@ -1,8 +1,8 @@
-"""A million instances in a thousand services on one durable node.
+"""Measure one durable node with a million instances in a thousand services.
 
-What it takes to hold, load, snapshot and restart them, how long the event loop stands still while
-a snapshot is written, and whether a change costs the same among a thousand instances as among a
-million.  The node runs in this process, so that its event loop can be watched from inside.
+The benchmark reports memory use, the time to load, snapshot and restart, and the longest event loop
+stall during a snapshot. It also compares the cost of a change in a small and a full registry. The
+node runs in this process, so that its event loop can be observed directly.
 """
 
 import asyncio
@@ -27,7 +27,8 @@ from waypost.model import Instance
 INSTANCES = int(os.environ.get("WAYPOST_SCALE", "1000000"))
 SERVICES = max(1, INSTANCES // 1000)
 PER_WRITE = 512
-LOOK_S = 0.001
+SAMPLE_S = 0.001
+"""The sampling interval for stalls, which is also the resolution of the measurement."""
 
 
 def main() -> None:
@@ -41,7 +42,7 @@ def main() -> None:
 
 
 class Writer:
-    """Offers writes straight to the node, and hears when they are committed."""
+    """Submits writes directly to the node and tracks their completion."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -66,16 +67,16 @@ class Writer:
 
 
 class Stalls:
-    """How long the event loop stood still, at the longest, since it was last asked."""
+    """Tracks the longest event loop stall since the last call of ``take_ms``."""
 
     def __init__(self) -> None:
         self._longest = 0.0
-        self._task = asyncio.ensure_future(self._look())
+        self._task = asyncio.ensure_future(self._sample())
 
-    async def _look(self) -> None:
+    async def _sample(self) -> None:
         while True:
-            due = time.perf_counter() + LOOK_S
-            await asyncio.sleep(LOOK_S)
+            due = time.perf_counter() + SAMPLE_S
+            await asyncio.sleep(SAMPLE_S)
             self._longest = max(self._longest, time.perf_counter() - due)
 
     def take_ms(self) -> float:
@@ -121,11 +122,11 @@ async def _fill_and_snapshot(directory: str) -> None:
     assert not writer.refused
     print(f"{INSTANCES:,} instances in {SERVICES:,} services")
     print(f"  load, durable          {took:8.1f} s   ({INSTANCES / took:,.0f}/s)")
-    print(f"  memory                 {(_rss() - before) / INSTANCES:8.0f} bytes an instance")
+    print(f"  memory                 {(_rss() - before) / INSTANCES:8.0f} bytes per instance")
 
     engine = node.engine
     assert isinstance(engine, MemberEngine)
-    await engine.snapshot()  # one that the load began may be under way
+    await engine.snapshot()  # Wait for any snapshot that the load has triggered.
     stalls = Stalls()
     await asyncio.sleep(2)
     idle_ms = stalls.take_ms()
@@ -139,26 +140,26 @@ async def _fill_and_snapshot(directory: str) -> None:
         await asyncio.sleep(0.001)
     await snapshot
     took = time.perf_counter() - begun
-    print(f"  snapshot               {took:8.1f} s   (with {changes} changes meanwhile)")
-    print(f"  memory, with no log    {(_rss() - before) / INSTANCES:8.0f} bytes an instance")
-    print(f"  longest stall          {stalls.take_ms():8.1f} ms  (idle before: {idle_ms:.1f} ms)")
+    print(f"  snapshot               {took:8.1f} s   (with {changes} concurrent changes)")
+    print(f"  memory, without log    {(_rss() - before) / INSTANCES:8.0f} bytes per instance")
+    print(f"  longest stall          {stalls.take_ms():8.1f} ms  (when idle: {idle_ms:.1f} ms)")
     print(
-        f"  snapshot on disk       {_bytes(directory, 'snap') / INSTANCES:8.0f} bytes an instance"
+        f"  snapshot on disk       {_bytes(directory, 'snap') / INSTANCES:8.0f} bytes per instance"
     )
-    print(f"  log before             {log / INSTANCES:8.0f} bytes an instance")
+    print(f"  log before snapshot    {log / INSTANCES:8.0f} bytes per instance")
     stalls.stop()
     large = await _change_cost(node, writer, among=INSTANCES)
     print(
-        f"  a change among {10 * PER_WRITE:,}  {small * 1e6:8.1f} us; among {INSTANCES:,} "
-        f"{large * 1e6:.1f} us of CPU (ratio {large / small:.2f})"
+        f"  CPU per change         {small * 1e6:8.1f} us at {10 * PER_WRITE:,} instances, "
+        f"{large * 1e6:.1f} us at {INSTANCES:,} (ratio {large / small:.2f})"
     )
     await node.stop()
 
 
 async def _change_cost(node: Node, writer: Writer, *, among: int) -> float:
-    """Median CPU time of the event loop for one change; fills up to ``among`` before.
+    """Fill the registry to ``among`` instances, and return the median CPU seconds per change.
 
-    Not the wall's time: that is the disk's, and other programs'.
+    Wall-clock time would mostly measure the disk and other programs.
     """
     if node.catalog.services.instance_count < among:
         for start in range(0, among, PER_WRITE):
@@ -182,7 +183,7 @@ async def _restart(directory: str) -> None:
     node = await open_node(NodeConfig(data_dir=directory), on_fatal=_fatal)
     took = time.perf_counter() - begun
     assert node.catalog.services.instance_count == INSTANCES, node.catalog.services.instance_count
-    print(f"  restart                {took:8.1f} s   (snapshot and what the log has after it)")
+    print(f"  restart                {took:8.1f} s   (snapshot load and log replay)")
     await node.stop()
 
 
@@ -190,7 +191,7 @@ def _rss() -> int:
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith("VmRSS:"):
             return int(line.split()[1]) * 1024
-    raise RuntimeError("this benchmark reads /proc: run it on Linux")
+    raise RuntimeError("This benchmark requires /proc. Run it on Linux.")
 
 
 def _bytes(directory: str, prefix: str) -> int:

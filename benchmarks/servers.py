@@ -1,4 +1,4 @@
-"""Servers to measure: ours and etcd, each with its data on the same disk, fsync on."""
+"""Single Waypost and etcd servers for benchmarks. Both use the same disk, with fsync enabled."""
 
 import contextlib
 import json
@@ -33,12 +33,12 @@ class Ours:
         return host, int(port)
 
     def bench(self, *arguments: str, line: str = "") -> dict[str, float]:
-        """One line of ``waypost bench``, from a process of its own."""
+        """Run ``waypost bench`` in a subprocess and return its JSON result."""
         command = [PYTHON, "-m", "waypost", "bench", *arguments, "--json"]
         command += ["--server", line or self.native]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
-            raise RuntimeError(f"{' '.join(command)} failed: {done.stderr}")
+            raise RuntimeError(f"The command '{' '.join(command)}' failed: {done.stderr}")
         return json.loads(done.stdout)
 
 
@@ -46,7 +46,7 @@ class Ours:
 def ours(
     *arguments: str, data_dir: str | None = None, python: str = PYTHON, **environment: str
 ) -> Iterator[Ours]:
-    """A registry of ours: durable, in a process of its own; ``python`` says of which build."""
+    """Run a durable Waypost node in a subprocess, using the build installed in ``python``."""
     with contextlib.ExitStack() as stack:
         directory = data_dir or stack.enter_context(tempfile.TemporaryDirectory(dir=_disk()))
         process = subprocess.Popen(
@@ -60,13 +60,13 @@ def ours(
         assert process.stdout is not None
         line = process.stdout.readline()
         if not line:
-            raise RuntimeError(f"the registry did not start: {Path(log.name).read_text()}")
+            raise RuntimeError(f"The registry did not start: {Path(log.name).read_text()}")
         yield Ours(process, json.loads(line))
 
 
 @contextlib.contextmanager
 def etcd(program: str = "etcd") -> Iterator[str]:
-    """An etcd of one member; yields its client address."""
+    """Run a single-member etcd and yield its client address."""
     client, peer = free_ports(2)
     with tempfile.TemporaryDirectory(dir=_disk()) as directory:
         process = subprocess.Popen(
@@ -95,7 +95,7 @@ def etcd(program: str = "etcd") -> Iterator[str]:
 
 
 def etcd_version(program: str = "etcd") -> str:
-    """The version line of the installed etcd; empty if there is none."""
+    """Return etcd's version line, or an empty string if etcd or wrk is not installed."""
     if not shutil.which(program) or not shutil.which("wrk"):
         return ""
     command = [program, "--version"]
@@ -104,13 +104,13 @@ def etcd_version(program: str = "etcd") -> str:
 
 
 def processor_s(pid: int) -> float:
-    """The processor time that a process has taken."""
+    """Return the CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _disk() -> str | None:
-    """Where data goes: a real disk, not a tmpfs (set WAYPOST_BENCH_DIR to choose)."""
+    """Return ``$WAYPOST_BENCH_DIR``, if set. Data should be on a real disk, not on a tmpfs."""
     return os.environ.get("WAYPOST_BENCH_DIR") or None
 
 

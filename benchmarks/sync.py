@@ -1,8 +1,8 @@
-"""How long a sync takes to copy a large Consul, and what it costs afterwards.
+"""Measure how long a sync takes to copy a large Consul catalog, and its CPU use afterward.
 
     python -m benchmarks.sync [--instances 100000] [--services 100] [--batch 1] [--connections 32]
 
-Consul and Waypost both write to disk.  With ``--batch 64``, Consul is filled by transactions.
+Consul and Waypost both write to disk. With ``--batch 64``, Consul is filled using transactions.
 """
 
 import argparse
@@ -22,7 +22,7 @@ NODES = 1_000
 
 
 def put_all(port: int, path: str, bodies: list[object], connections: int) -> float:
-    """Returns the seconds that it took."""
+    """Send all bodies over parallel connections, and return the elapsed seconds."""
     encoded = [json.dumps(body).encode() for body in bodies]
 
     def put_share(first: int) -> None:
@@ -87,14 +87,14 @@ def main() -> None:
         Waypost(Path(folder, "waypost")) as waypost,
     ):
         filled_s = fill(consul, given.instances, given.services, given.batch, given.connections)
-        print(f"Consul took them in: {filled_s:.1f} s", flush=True)
+        print(f"filling Consul: {filled_s:.1f} s", flush=True)
         with sync_of(consul, waypost, "--both-ways") as sync:
             copied_s, pid = wait_for(waypost, given.instances), sync.process.pid
-            print(f"copied: {copied_s:.1f} s, {copied_s / filled_s:.2f} of that", flush=True)
+            print(f"initial copy: {copied_s:.1f} s, ratio {copied_s / filled_s:.2f}", flush=True)
             time.sleep(10)
             before_s = cpu_s(pid)
             time.sleep(given.seconds)
-            print(f"without changes: {(cpu_s(pid) - before_s) / given.seconds:.2%} of a core")
+            print(f"idle: {(cpu_s(pid) - before_s) / given.seconds:.2%} of a core")
             before_s, began, delays = cpu_s(pid), time.monotonic(), []
             numbers = Random(1).sample(range(given.instances, 2 * given.instances), given.seconds)
             while numbers and time.monotonic() - began < given.seconds:
@@ -103,7 +103,10 @@ def main() -> None:
                 delays.append(wait_for(waypost, given.instances + len(delays) + 1))
                 time.sleep(max(0, 1 - delays[-1]))
             share = (cpu_s(pid) - before_s) / (time.monotonic() - began)
-            print(f"{len(delays)} changes: {share:.2%}, after {statistics.median(delays):.2f} s")
+            print(
+                f"{len(delays)} changes: {share:.2%} of a core, median delay "
+                f"{statistics.median(delays):.2f} s"
+            )
             pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
             print(f"memory: {pages * os.sysconf('SC_PAGESIZE') >> 20} MiB")
 

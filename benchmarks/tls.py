@@ -1,7 +1,7 @@
-"""A secured cluster under stress: a flood of handshakes, a lost node, and a revocation.
+"""Stress a secured cluster with a revocation, a flood of TLS handshakes and a node failure.
 
-Three nodes have 1,000 clients each, by TLS.  A watch counts every instance that is removed or
-doubted, and the logs of the nodes tell of every election.
+Each of the three nodes has 1,000 TLS clients. A watch counts the instances that are removed or
+become suspect, and leader changes are counted from the node logs.
 """
 
 import asyncio
@@ -31,7 +31,9 @@ from waypost._server.transport.fd_limits import raise_files_max
 CLIENTS = 3_000
 PROCESSES = 3
 HANDSHAKES_PER_S = 1_000
+"""The rate of the flood, chosen to keep the leader busy with handshakes."""
 FLOOD_S = 20
+"""The duration of the flood. It exceeds a lease, so starved sessions would expire."""
 HIGH_LIMITS = ("--limit", "writes=10000000,instances=1000000,bytes=1000000000")
 
 
@@ -64,7 +66,7 @@ def secret_option() -> Iterator[tuple[str, str]]:
 
 
 def enforce(address: str, secret: Sequence[str]) -> str:
-    """Let a registry ask for tokens; returns the line of a service."""
+    """Enforce authentication on a registry, and return a connection string for a service."""
     _waypost("secure", "--enforce", *secret, "--server", address)
     return _waypost("allow", "bench", "--register", "bench*", *secret, "--server", address)
 
@@ -99,17 +101,21 @@ async def _stress(cluster: OurCluster, admin: str, directory: Path) -> None:
 
     leader = (await until_all_are_there())["a"].leader
     watch = asyncio.create_task(count_losses())
-    print(f"  a revocation ends connections at three nodes: {await _revocation_ms(admin):.0f} ms")
+    print(
+        f"  a revocation closed connections on three nodes in {await _revocation_ms(admin):.0f} ms"
+    )
 
     before = changes_of_leader()
     flood = asyncio.create_task(asyncio.to_thread(_flood, cluster.native(leader)))
     await asyncio.sleep(FLOOD_S / 2)
     began = time.monotonic()
     await read_status(lines[leader])
-    print(f"  a new client during the flood: {(time.monotonic() - began) * 1000:.0f} ms")
     print(
-        f"  {await flood:.0f} handshakes a second at the leader for {FLOOD_S} s: "
-        f"{changes_of_leader() - before} changes of leader, {len(lost)} instances lost or doubted"
+        f"  a new client connected during the flood in {(time.monotonic() - began) * 1000:.0f} ms"
+    )
+    print(
+        f"  {await flood:.0f} handshakes/s at the leader for {FLOOD_S} s: "
+        f"{changes_of_leader() - before} leader changes, {len(lost)} instances lost or suspect"
     )
 
     victim = max((await until_all_are_there()).values(), key=lambda node: node.sessions)
@@ -118,11 +124,11 @@ async def _stress(cluster: OurCluster, admin: str, directory: Path) -> None:
     began = time.monotonic()
     await until_all_are_there()
     took_s = time.monotonic() - began
-    await asyncio.sleep(12)  # longer than a lease
+    await asyncio.sleep(12)  # Wait longer than a lease, so that lost sessions expire.
     assert not watch.done()
     print(
-        f"  kill -9 of a {victim.role} with {victim.sessions} clients: all back after "
-        f"{took_s:.1f} s, {len(lost)} instances lost or doubted"
+        f"  kill -9 of a {victim.role} with {victim.sessions} clients: all reconnected after "
+        f"{took_s:.1f} s, {len(lost)} instances lost or suspect"
     )
 
 
@@ -136,7 +142,10 @@ async def _revocation_ms(admin: str) -> float:
 
 
 def _flood(address: str) -> float:
-    """Send the first message of TLS on ever new connections, which stay open for two seconds."""
+    """Flood an address with TLS ClientHello messages, and return the achieved rate per second.
+
+    Each message uses a new connection, which stays open for two seconds.
+    """
     hello = ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -168,5 +177,5 @@ async def _clients(line: str) -> None:
 
 if __name__ == "__main__":
     logging.getLogger("waypost").setLevel(logging.CRITICAL)
-    gc.disable()  # no real process has a thousand clients, whose objects stall it for seconds
+    gc.disable()  # With a thousand clients in one process, collections would pause it for seconds.
     asyncio.run(_clients(sys.argv[1]))

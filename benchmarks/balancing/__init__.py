@@ -1,5 +1,7 @@
-"""Tail latency of balancing policies, simulated: ``python -m benchmarks.balancing [--seeds N]``.
+"""Simulate the tail latency of load-balancing policies.
 
-``world`` has the servers, and ``rivals`` the policies of others.  Ours is the shipped ``Pool``,
-with the weights that the shipped ``LoadWeights`` makes of what a server hook can measure.
+Run it with ``python -m benchmarks.balancing [--seeds N]``. ``world`` simulates the clients and
+servers, and ``rivals`` implements the policies of other systems. Waypost's policies run on the real
+``Pool``, with weights that the real ``LoadWeights`` computes from the data available to a server
+hook.
 """

@@ -1,4 +1,4 @@
-"""Prints the p99 of each policy in each setting, in milliseconds: the median of the seeds."""
+"""Print each policy's p99 latency in milliseconds for each setting, as the median of all seeds."""
 
 import argparse
 from concurrent.futures import ProcessPoolExecutor
@@ -18,7 +18,7 @@ POLICIES = {
     "least request": LeastRequest,
     "peak EWMA": PeakEwma,
     "Prequal": Prequal,
-    "ours, no load": partial(Ours, policy="least_response_time"),
+    "no weights": partial(Ours, policy="least_response_time"),
     "ours": partial(Ours, policy="least_response_time", is_weighed=True),
 }
 
@@ -32,7 +32,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=3)
     seeds = range(parser.parse_args().seeds)
-    print(f"{'':23}", *(f"{name:>13}" for name in (*POLICIES, "to Prequal", "to least req.")))
+    print(f"{'':23}", *(f"{name:>13}" for name in (*POLICIES, "vs Prequal", "vs least req.")))
     with ProcessPoolExecutor() as workers:
         for setting in SETTINGS:
             runs = {name: workers.map(partial(p99_ms, setting, name), seeds) for name in POLICIES}

@@ -1,4 +1,4 @@
-"""The policies of others, as their papers and documentation describe them."""
+"""Load-balancing policies of other systems, implemented from their papers and documentation."""
 
 from collections import deque
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from benchmarks.balancing.world import World
 
 
 class LeastRequest:
-    """Envoy's: the one of two draws at which this client has fewer requests open."""
+    """Envoy's policy: sample two servers, and pick the server with fewer requests in flight."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -29,7 +29,7 @@ class LeastRequest:
 
 
 class PeakEwma(LeastRequest):
-    """Finagle's and linkerd's, with a time constant of ten seconds."""
+    """The peak EWMA policy of Finagle and Linkerd, with a time constant of ten seconds."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -59,7 +59,10 @@ class Probe:
 
 
 class Prequal:
-    """Three probes for each request, which take no time here, and the hot-cold rule (section 4)."""
+    """Prequal, with three probes per request and the hot-cold rule from section 4 of its paper.
+
+    Probes take no time in this simulation.
+    """
 
     def __init__(self, world: World) -> None:
         self._world, count = world, len(world.servers)
@@ -101,4 +104,4 @@ class Prequal:
         return best.number
 
     def end(self, number: int, took_s: float) -> None:
-        """It learns from probes alone."""
+        """Do nothing, because Prequal uses only the results of its probes."""

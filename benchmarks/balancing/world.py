@@ -1,8 +1,9 @@
-"""Clients and servers on virtual time, after Wydrowski et al., Prequal (NSDI 2024), section 5.
+"""Simulated clients and servers that run on virtual time.
 
-A server has four workers and one queue.  The work of a request is normal with a deviation as large
-as its mean, and above 0.  Requests arrive at random, and count as five seconds if they take longer.
-The network takes no time, but weights reach the clients a little after they were made.
+The model follows section 5 of Wydrowski et al., Prequal (NSDI 2024). Each server has four workers
+and one queue. The work per request follows a normal distribution, truncated at 0, whose standard
+deviation equals its mean. Requests arrive at random and time out after five seconds. The network
+has no latency, except that load weights reach the clients after a short delay.
 """
 
 import heapq
@@ -18,24 +19,32 @@ from waypost.model import Instance, LoadReport, Record
 
 WORKERS = 4
 TIMEOUT_S = 5.0
+"""The request deadline. A slower request counts as taking exactly this long."""
 WARM_UP_S, MEASURED_S = 10.0, 15.0
 DWELL_S = 5.0
+"""The time between speed changes of a server, so that each run covers several changes."""
 _STEPS = 5
-"""Servers report at so many different moments, and weights take one such step to arrive."""
+"""The number of steps per report interval.
+
+Server reports are staggered across the steps, and weights take one step to reach the clients.
+"""
 
 
 class Setting(NamedTuple):
     servers: int
     load: float
-    """Of what the servers do at speed 1, which is their allocation."""
+    """The offered load, relative to the servers' allocated capacity (speed 1)."""
     work_s: float
     speed: Callable[[int, Random], float]
-    """Of a server, drawn anew every ``DWELL_S``."""
+    """Returns the speed of a server. A new speed is sampled every ``DWELL_S`` seconds."""
     clients: int = 100
 
 
 def with_antagonists(_: int, rng: Random) -> float:
-    """Most machines have time to spare; on some, other programs take all beyond the allocation."""
+    """Return a random speed for a server that shares its machine with other programs.
+
+    Most machines have spare capacity. On the others, the server gets only its allocation.
+    """
     return 1.0 if rng.random() < 0.15 else 2.5
 
 
@@ -52,14 +61,14 @@ class Server:
         self.open = self.completed = 0
         self.open_s = self._counted = 0.0
         self.recent: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=16))
-        """Response times, by how many requests were open at their arrival: what probes ask for."""
+        """Recent response times, by the number of requests in flight on arrival. Used by probes."""
 
     def count(self, now: float, more: int) -> None:
         self.open_s += self.open * (now - self._counted)
         self.open, self._counted = self.open + more, now
 
     def end_of(self, now: float, work: float) -> float:
-        """Queue a request, and tell when it is over."""
+        """Queue a request, and return the time at which it completes or times out."""
         at = max(now, self._free[0])
         if at > now + TIMEOUT_S:
             return now + TIMEOUT_S
@@ -72,14 +81,14 @@ class Server:
 
 class Client(Protocol):
     def begin(self) -> int:
-        """Pick a server, by its number."""
+        """Pick a server and return its index."""
         ...
 
     def end(self, number: int, took_s: float) -> None: ...
 
 
 class World:
-    """The same seed gives every policy the same servers and the same requests."""
+    """One simulation run. With the same seed, every policy gets the same servers and requests."""
 
     def __init__(self, setting: Setting, seed: int) -> None:
         self._setting, self._requests = setting, Random(seed)
@@ -90,7 +99,7 @@ class World:
         self._weights, self._under_way = LoadWeights(), dict[str, float]()
 
     def run(self, make: Callable[["World"], Client]) -> list[float]:
-        """The response times in seconds, sorted."""
+        """Run the simulation and return the sorted response times in seconds."""
         setting, rng = self._setting, self._requests
         clients = [make(self) for _ in range(setting.clients)]
         rate = setting.load * setting.servers * WORKERS / setting.work_s
