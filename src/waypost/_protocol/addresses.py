@@ -1,10 +1,12 @@
-"""Where a registry is: one address or several, as people write them.
+"""Parse the list of addresses at which a registry can be reached.
+
+The following forms are accepted:
 
     waypost://10.0.0.1:8300,10.0.0.2:8300      several members of one registry
-    registry.internal                          the default port
+    registry.internal                          a host with the default port
     [2001:db8::1]:8300                         IPv6 in brackets (RFC 3986, section 3.2.2)
 
-Knows no environment: whoever calls decides which text to parse.
+This module does not read environment variables. The caller supplies the text to parse.
 """
 
 from typing import Final
@@ -17,18 +19,20 @@ from waypost.errors import Invalid
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
 ADDRESSES_MAX: Final = 64
+"""The maximum length of an address list. It bounds the time that a client spends trying them all.
+"""
 _SCHEME: Final = "waypost"
-_NOT_OF_ONE: Final = (
+_FORBIDDEN_PARTS: Final = (
     ("@", "a user name"),
     ("/", "a path"),
     ("?", "a query"),
     ("#", "a fragment"),
 )
-_REMEDY: Final = "write it as 'host:port', or as 'waypost://host:port,host:port' for several"
+_REMEDY: Final = "Use 'host:port', or 'waypost://host:port,host:port' for several nodes."
 
 
 class Address(msgspec.Struct, frozen=True, order=True, gc=False):
-    """One endpoint of the native protocol."""
+    """The host and port of a native protocol listener."""
 
     host: str
     port: int
@@ -38,32 +42,38 @@ class Address(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 def parse_addresses(text: str) -> tuple[Address, ...]:
-    """Read one address or several, in order and without repetition, or raise ``Invalid``."""
+    """Parse a comma-separated list of addresses, preserving the order and dropping duplicates.
+
+    Raises:
+        Invalid: The list is empty, malformed or too long.
+    """
     rest = text.strip()
     scheme, found, after = rest.partition("://")
     if found:
         if scheme != _SCHEME:
-            raise _invalid(text, f"{scheme}:// is not the native protocol", _wrong_scheme(scheme))
+            raise _invalid(
+                text, f"{scheme}:// is not the scheme of the native protocol", _wrong_scheme(scheme)
+            )
         rest = after
     rest = rest.removesuffix("/")
     if not rest:
-        raise _invalid(text, "it names no host")
+        raise _invalid(text, "it contains no host")
     addresses = tuple(dict.fromkeys(_parse_one(text, part.strip()) for part in rest.split(",")))
     if len(addresses) > ADDRESSES_MAX:
-        raise _invalid(text, f"{len(addresses)} addresses, at most {ADDRESSES_MAX}")
+        raise _invalid(
+            text, f"it lists {len(addresses)} addresses, but the limit is {ADDRESSES_MAX}"
+        )
     return addresses
 
 
 def _parse_one(text: str, part: str) -> Address:
     if not part:
-        raise _invalid(text, "there is an empty place in the list: two commas, or one at an end")
-    for mark, what in _NOT_OF_ONE:
+        raise _invalid(text, "the list has an empty entry, caused by an extra comma")
+    for mark, what in _FORBIDDEN_PARTS:
         if mark in part:
-            raise _invalid(text, f"{part!r} has {what}, which a registry's address has not")
+            raise _invalid(text, f"{part!r} contains {what}, which is not allowed")
     if part.count(":") > 1 and not part.startswith("["):
-        raise _invalid(
-            text, f"{part!r} is an IPv6 address without brackets", f"write [{part}]:8300"
-        )
+        raise _invalid(text, f"{part!r} is an IPv6 address without brackets", f"Use [{part}]:8300.")
     try:
         return Address(*parse_host_port(part, PORT_DEFAULT))
     except ValueError as error:
@@ -72,10 +82,10 @@ def _parse_one(text: str, part: str) -> Address:
 
 def _invalid(text: str, what: str, remedy: str = _REMEDY) -> Invalid:
     shown = text if len(text) <= 80 else text[:77] + "..."
-    return Invalid(f"address: {shown!r}: {what}: {remedy}", field="address")
+    return Invalid(f"The address {shown!r} is invalid: {what}. {remedy}", field="address")
 
 
 def _wrong_scheme(scheme: str) -> str:
     if scheme in ("http", "https"):
-        return f"give the registry's native port, by default {PORT_DEFAULT}, without {scheme}://"
+        return f"Use the registry's native port ({PORT_DEFAULT} by default), without {scheme}://."
     return _REMEDY

@@ -1,13 +1,13 @@
-"""Keys and certificates that follow from a cluster's secret.
+"""Derive keys and certificates from the cluster secret.
 
-All nodes of a cluster derive the same *registry key* from its secret.  Each node draws a key of its
-own, and signs its certificate with the registry key.  So nodes that share nothing but the secret
-can prove themselves to each other by mutual TLS.  The certificates have no dates: a node that was
-off for a year, or whose clock is wrong, comes back.
+All nodes of a cluster derive the same *registry key* from the secret. Each node generates its own
+key and signs a certificate for it with the registry key. Nodes that share only the secret can
+therefore authenticate each other with mutual TLS. Node certificates never expire, so a node can
+rejoin after a long downtime or with a wrong clock.
 
-A node's certificate also has the registry's public key, so that a client that knows nothing but the
-fingerprint can check it (``node_proof``).  No other certificate that the registry key signs may
-have that: it is what tells a node from everything else.
+A node certificate also embeds the registry's public key, so that a client can verify it with only
+the fingerprint (see ``verify_node``). No other certificate signed by the registry key may contain
+this extension, because it identifies a node.
 """
 
 import contextlib
@@ -36,18 +36,23 @@ from waypost.errors import Invalid
 
 SigningKey = ec.EllipticCurvePrivateKey
 REGISTRY_OF_NODE: Final = "2.25.319923966416164619129701922861794796112"
-"""The extension with the registry's public key.  An identifier below 2.25 is a random number, which
-needs no entry in a list (X.667). This is a string because clients import this module, and
-cryptography before version 44 rejects an ``ObjectIdentifier`` with such a large number."""
+"""The OID of the certificate extension that contains the registry's public key.
+
+OIDs under 2.25 are UUIDs and need no registration (X.667). This is a string because clients import
+this module, and cryptography before version 44 rejects an ``ObjectIdentifier`` with such a large
+number.
+"""
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-"""Of the curve P-256 (FIPS 186-5)."""
+"""The group order of the P-256 curve (FIPS 186-5)."""
 _RANDOM_BYTES: Final = 48
-"""16 more than the order has, so that the remainder favours no key (FIPS 186-5, A.2.1)."""
+"""16 bytes more than the group order, which makes the modulo bias negligible (FIPS 186-5, A.2.1).
+"""
 _BEGINS: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-"""Where the clock of a machine without a battery begins."""
+"""The start of validity. A machine without a clock battery boots with this date."""
 _ENDS: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
-"""What RFC 5280, section 4.1.2.5, has for a certificate without an end."""
+"""The end of validity for a certificate that never expires (RFC 5280, section 4.1.2.5)."""
 _SERIAL_BYTES: Final = 16
+"""The serial number length, which stays below the 20-byte limit of RFC 5280."""
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -59,21 +64,21 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     encipher_only=False,
     decipher_only=False,
 )
-"""Without it, Python 3.13 and others do not take the registry's certificate."""
+"""The key usage of a CA. Strict verifiers, such as Python 3.13, reject a CA without it."""
 
 
 def derive(secret: bytes, label: bytes, length: int) -> bytes:
-    """Derive bytes from a secret (RFC 5869).  Those of one label tell nothing about another's."""
+    """Derive bytes from a secret with HKDF (RFC 5869). Each label gives an independent result."""
     return HKDF(hashes.SHA256(), length, None, label).derive(secret)
 
 
 def registry_key(secret: bytes) -> SigningKey:
-    """Derive the key by which a cluster's nodes are signed."""
+    """Derive the key that signs the cluster's node certificates."""
     return _derived_key(secret, b"waypost registry")
 
 
 def clients_key(secret: bytes) -> SigningKey:
-    """Derive the key by which a cluster's clients are signed."""
+    """Derive the key that signs the cluster's client certificates."""
     return _derived_key(secret, b"waypost clients")
 
 
@@ -91,13 +96,15 @@ def key_pem(key: SigningKey) -> bytes:
 
 
 def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x509.Certificate:
-    """The certificate of a key that signs others.
+    """Create the CA certificate for a key.
 
-    With ``issuer``, the key of the previous secret vouches for it.
+    The certificate is self-signed by default. During a rotation, pass the key of the previous
+    secret as ``issuer`` to cross-sign it.
     """
     public, issuer = key.public_key(), issuer or key
     number = int.from_bytes(key_hash(public)[:_SERIAL_BYTES], "big")
-    # All nodes make the same one, so that a file which has it does not change for no reason.
+    # Sign deterministically, so that all nodes produce the same certificate and exported files do
+    # not change needlessly.
     is_repeatable = default_backend().ecdsa_deterministic_supported()
     return (
         _certificate(_name_of(key), public, issuer, number=number)
@@ -109,7 +116,7 @@ def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x
 
 
 def node_certificate(name: str, key: SigningKey, registry: SigningKey) -> x509.Certificate:
-    """Sign the key of a node."""
+    """Issue a node certificate, signed by the registry key."""
     uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     oid = x509.ObjectIdentifier(REGISTRY_OF_NODE)
     builder = (
@@ -128,9 +135,9 @@ def server_certificate(
     begins: datetime.datetime,
     ends: datetime.datetime,
 ) -> x509.Certificate:
-    """Sign a key for the doors that other people's clients use, which compare names and dates.
+    """Issue a server certificate for third-party clients, which verify names and dates.
 
-    ``names`` are host names and addresses.
+    ``names`` may contain host names and IP addresses.
     """
     builder = (
         _certificate(_name("waypost"), key.public_key(), registry, begins=begins, ends=ends)
@@ -144,7 +151,7 @@ def server_certificate(
 def client_certificate(
     token_sha256: bytes, key: ec.EllipticCurvePublicKey, clients: SigningKey
 ) -> x509.Certificate:
-    """Sign the key of a client.  It stands for a token, so it ends when that token does."""
+    """Issue a client certificate that represents a token and expires with that token."""
     return (
         _certificate(_name(token_sha256.hex()), key, clients)
         .add_extension(x509.BasicConstraints(False, None), True)
@@ -154,20 +161,26 @@ def client_certificate(
 
 
 def signing_request(key: SigningKey, purpose: bytes) -> bytes:
-    """Show a public key, and prove to own it (RFC 2986).  It is good for one purpose only."""
+    """Create a certificate signing request (RFC 2986) that is valid only for ``purpose``."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(_name_of_purpose(purpose))
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
 
 
 def requested_key(request: bytes, purpose: bytes) -> ec.EllipticCurvePublicKey:
-    """The key of a ``signing_request``; raises ``Invalid`` unless its owner has made that."""
-    with contextlib.suppress(Exception):  # a stranger has sent it, and it may be wrong in any way
+    """Verify a request created by ``signing_request`` and return its public key.
+
+    Raises:
+        Invalid: The request is malformed, has another purpose or is not signed by its own key.
+    """
+    with contextlib.suppress(Exception):  # Untrusted input can fail in many ways.
         found = x509.load_der_x509_csr(request)
         key = found.public_key()
         is_meant = found.subject == _name_of_purpose(purpose)
         if is_meant and isinstance(key, ec.EllipticCurvePublicKey) and found.is_signature_valid:
             return key
-    raise Invalid("key: the request is not signed by the key that it shows", field="key")
+    raise Invalid(
+        "The certificate signing request is not signed by the key that it contains.", field="key"
+    )
 
 
 def is_signed_by(certificate: x509.Certificate, key: ec.EllipticCurvePublicKey) -> bool:
@@ -180,7 +193,10 @@ def is_signed_by(certificate: x509.Certificate, key: ec.EllipticCurvePublicKey) 
 
 
 def registry_of_node(certificate: x509.Certificate) -> str:
-    """The fingerprint of the registry that has signed a node's certificate; empty for any other."""
+    """Return the fingerprint of the registry that signed a node certificate.
+
+    Return "" if the certificate is not a valid node certificate.
+    """
     for extension in certificate.extensions:
         if extension.oid.dotted_string == REGISTRY_OF_NODE:
             encoded = extension.value.public_bytes()
@@ -191,17 +207,17 @@ def registry_of_node(certificate: x509.Certificate) -> str:
 
 
 def fingerprint(key: SigningKey) -> str:
-    """The first 128 bits of the hash of a public key, as 32 hexadecimal digits."""
+    """Return the first 128 bits of the public key's SHA-256 hash as 32 hexadecimal digits."""
     return fingerprint_of(_encoded(key.public_key()))
 
 
 def fingerprint_of(encoded: bytes) -> str:
-    """The fingerprint of a public key in DER."""
+    """Return the fingerprint of a DER-encoded public key."""
     return hashlib.sha256(encoded).hexdigest()[:32]
 
 
 def key_hash(key: ec.EllipticCurvePublicKey) -> bytes:
-    """The SHA-256 of a public key."""
+    """Return the SHA-256 hash of a public key."""
     return hashlib.sha256(_encoded(key)).digest()
 
 

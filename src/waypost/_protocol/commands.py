@@ -1,13 +1,14 @@
-"""The commands that go through the log, and their outcomes.
+"""The commands that are replicated through the log, and their outcomes.
 
-The payload of a log entry is a ``LogBatch``: a time stamp of the leader, and the commands of many
-connections.  The commands of one connection are one part, which is encoded once and passed on as
-bytes.  The format is positional MessagePack (``array_like``, integer tags), so old logs stay
-readable as long as fields are only appended.
+The payload of a log entry is a ``LogBatch``, which contains the leader's timestamp and the writes
+of many connections. The commands of one write form a *part*, which is encoded once and then passed
+along as bytes. The format is positional MessagePack (``array_like``, with integer tags), so old
+logs remain readable as long as fields are only appended.
 
-Every command that can be decoded can be applied.  A refusal is an ``Outcome`` and never an
-exception, which would stop the log.  Commands contain no clock and no randomness: a command that
-depends on time uses the stamp of its batch, which is cluster time in milliseconds.
+Every command that can be decoded can also be applied. A refusal is returned as an ``Outcome`` and
+never raised, because an exception would halt the log. Commands never read a clock or generate
+random numbers. A command that depends on time uses the timestamp of its batch, which is cluster
+time in milliseconds.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,11 +22,11 @@ from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName,
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Register an instance or replace it, and tie it to a session.
+    """Register or replace an instance, and bind it to a session.
 
-    With incarnation 0, it takes over the id from any present owner.  With the incarnation that it
-    got earlier, it refreshes its own entry, and is refused as superseded if a newer one has the
-    id.  Yields the incarnation.
+    With incarnation 0, the command takes over the instance id from any current owner. With a
+    previously assigned incarnation, it refreshes that registration, and is refused as superseded if
+    a newer incarnation holds the id. The outcome is the incarnation.
     """
 
     instance: Instance
@@ -35,7 +36,7 @@ class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Remove an instance, or only the given incarnation of it.  Yields 0."""
+    """Remove an instance, optionally only if its incarnation matches. The outcome is 0."""
 
     service: ServiceName
     id: InstanceId
@@ -43,7 +44,10 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Set the health of an instance; ``draining`` takes it out of new calls.  Yields 0."""
+    """Set the health of an instance. The outcome is 0.
+
+    An instance that is set to ``draining`` receives no new calls.
+    """
 
     service: ServiceName
     id: InstanceId
@@ -53,9 +57,10 @@ class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Open a session at a node, or move it there.  Yields the attachment, which fences older ones.
+    """Open a session on a node, or move an existing session to that node.
 
-    The instances of the session are no longer suspect.
+    The session's instances stop being suspect. The outcome is the new attachment number, which
+    fences off commands that refer to an older attachment.
     """
 
     session: SessionId
@@ -65,15 +70,15 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Detach(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """End a session cleanly and deregister its instances at once.  Yields 0."""
+    """Close a session and deregister its instances immediately. The outcome is 0."""
 
     session: SessionId
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Mark the instances of a session as suspect, because its connection was lost.
+    """Mark a session's instances as suspect because its connection was lost.
 
-    Has no effect if the session has been attached again since.
+    The command has no effect if the session has reattached in the meantime.
     """
 
     session: SessionId
@@ -81,10 +86,10 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Evict the instances of a session whose lease has expired, within the eviction rate.
+    """Evict the instances of a session whose lease has expired, subject to the eviction rate limit.
 
-    Instances beyond the rate stay registered as suspects.  Has no effect if the session has been
-    attached again since.
+    Instances over the limit stay registered as suspects. The command has no effect if the session
+    has reattached in the meantime.
     """
 
     session: SessionId
@@ -93,15 +98,15 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Evict suspects that have no session any more, as many as the eviction rates now allow."""
+    """Evict suspect instances whose sessions have expired, up to the eviction rate limit."""
 
 
 class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """Set a key if all given conditions hold.  Yields 1, or 0 if one does not hold.
+    """Set a key if all conditions hold. The outcome is 1 on success and 0 otherwise.
 
-    ``cas`` is the revision that the key must have; 0 means that it must not exist, and a negative
-    number that any will do.  ``acquire`` names a lock session that takes the lock if it is free;
-    ``release`` names the one that must hold it.
+    ``cas`` is the revision that the key must have. A value of 0 requires that the key does not
+    exist, and a negative value disables the check. ``acquire`` is the lock session that takes the
+    lock if it is free. ``release`` is the lock session that must currently hold the lock.
     """
 
     key: str
@@ -113,9 +118,10 @@ class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
 
 
 class DropKey(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """Remove a key, or all keys with a prefix.  Yields 1, or 0 if ``cas`` is not its revision.
+    """Delete a key, or all keys with a prefix.
 
-    Removing a key that does not exist succeeds.
+    The outcome is 1, or 0 if ``cas`` does not match the key's revision. Deleting a key that does
+    not exist succeeds.
     """
 
     key: str
@@ -124,10 +130,10 @@ class DropKey(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
 
 
 class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
-    """Open a lock session.  Yields its revision.
+    """Open a lock session. The outcome is its revision.
 
-    If it has a lease, it lives as long as the client session that ``session_of`` names, which must
-    be open already.
+    A lock session with a TTL lives as long as the client session returned by ``session_of``, which
+    must already be open.
     """
 
     id: str
@@ -141,13 +147,19 @@ class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=F
 
 
 class CloseLockSession(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
-    """End a lock session; its keys are released or deleted.  Yields 1, or 0 if it is unknown."""
+    """Close a lock session and release or delete its keys.
+
+    The outcome is 1, or 0 if the lock session does not exist.
+    """
 
     id: str
 
 
 class ReadKey(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
-    """In a transaction: read a key, which must exist, or all keys with a prefix."""
+    """A transaction operation that reads one key, or all keys with a prefix.
+
+    A single key must exist unless ``may_miss`` is set.
+    """
 
     key: str
     is_prefix: bool = False
@@ -155,7 +167,7 @@ class ReadKey(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
 
 
 class CheckKey(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
-    """In a transaction: require that a key has a revision or a lock session, or is absent."""
+    """A transaction operation that checks a key's revision, its lock holder or its absence."""
 
     key: str
     revision: int = -1
@@ -163,10 +175,11 @@ class CheckKey(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
 
 
 class OnNode(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
-    """In a transaction: read a node, set its entry, or remove it and everything on it.
+    """A transaction operation that reads, sets or deletes a node.
 
-    ``cas`` works as for a key.  ``is_server`` marks a node of the registry itself, which exists
-    even if it was never registered.
+    Deleting a node also deletes its instances and checks. ``cas`` works as in ``PutKey``.
+    ``is_server`` marks one of the registry's own nodes, which exists even if it was never
+    registered.
     """
 
     verb: Literal["get", "set", "delete"]
@@ -176,10 +189,10 @@ class OnNode(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
 
 
 class OnService(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
-    """In a transaction: read, set or remove the instance on a node that has one of these ids.
+    """A transaction operation that reads, sets or deletes an instance on a node.
 
-    It may be in any service.  ``set`` replaces it by ``instance`` and keeps the id that it has; a
-    new one gets the id of ``instance``.
+    The instance must have one of ``ids`` and may belong to any service. ``set`` replaces it with
+    ``instance`` but keeps its current id. A new instance gets the id of ``instance``.
     """
 
     verb: Literal["get", "set", "delete"]
@@ -191,9 +204,10 @@ class OnService(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
 
 
 class OnCheck(msgspec.Struct, frozen=True, array_like=True, tag=42, gc=False):
-    """In a transaction: read, set or remove a check of a node or of an instance on it.
+    """A transaction operation that reads, sets or deletes a check of a node or of its instances.
 
-    ``set`` gives the check to the instance with one of these ids, or to the node if there are none.
+    ``set`` assigns the check to the instance that has one of ``ids``, or to the node if ``ids`` is
+    empty.
     """
 
     verb: Literal["get", "set", "delete"]
@@ -208,17 +222,20 @@ class OnCheck(msgspec.Struct, frozen=True, array_like=True, tag=42, gc=False):
 
 KeyOperation = PutKey | DropKey | ReadKey | CheckKey
 Operation = KeyOperation | OnNode | OnService | OnCheck
-"""One operation of a transaction."""
+"""A single operation in a transaction."""
 
 
 class Transact(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
-    """Carry out all operations or none.  Yields bytes: a ``transacting.Transacted``."""
+    """Apply all operations atomically. The outcome is an encoded ``transactions.Transacted``."""
 
     operations: list[Operation]
 
 
 class FireEvent(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
-    """Publish a user event.  The latest ones are kept.  Yields the event's number."""
+    """Publish a user event. The outcome is the event's sequence number.
+
+    The catalog retains only the most recent events.
+    """
 
     id: str
     name: str
@@ -229,13 +246,14 @@ class FireEvent(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
 
 
 KeyCommand = PutKey | DropKey | OpenLockSession | CloseLockSession | FireEvent
-"""Commands for keys, lock sessions and events.  Clients never send these with an origin."""
+"""Commands for keys, lock sessions and events. Clients never send these with an ``Origin``."""
 
 
 class PutCheck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """Add or replace a check of an instance, or of a node if ``service`` is empty.  Yields 0.
+    """Add or replace a check of an instance, or of a node if ``service`` is empty.
 
-    Without a status, a known check keeps its own and a new one starts as critical.
+    If ``status`` is empty, an existing check keeps its status and a new check starts as critical.
+    The outcome is 0.
     """
 
     service: ServiceName
@@ -247,7 +265,7 @@ class PutCheck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class DropCheck(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Remove a check from an instance or a node.  Yields 0."""
+    """Remove a check from an instance or a node. The outcome is 0."""
 
     service: ServiceName
     id: InstanceId
@@ -256,7 +274,10 @@ class DropCheck(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 
 
 class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """Report the result of a check.  Yields 0; a report without news changes nothing."""
+    """Record the result of a check. The outcome is 0.
+
+    A report with the same status and output as before changes nothing.
+    """
 
     service: ServiceName
     id: InstanceId
@@ -267,13 +288,13 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
 
 
 class PutNode(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Register a node or replace its entry.  Yields 0."""
+    """Register a node or replace its entry. The outcome is 0."""
 
     entry: NodeEntry
 
 
 class DropNode(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Remove a node and its checks; the instances on it stay.  Yields 0."""
+    """Remove a node and its checks, but keep its instances. The outcome is 0."""
 
     node: NodeName
 
@@ -281,7 +302,8 @@ class DropNode(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 class ReapCheck(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
     """Deregister an instance because its check has been critical since ``since_ms``.
 
-    Only the node that runs the check sends this.  Yields 1, or 0 if the check has changed since.
+    Only the node that runs the check sends this command. The outcome is 1, or 0 if the check's
+    status has changed in the meantime.
     """
 
     service: ServiceName
@@ -291,10 +313,10 @@ class ReapCheck(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class RegisterChecked(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """Register an instance together with its checks, so that it is never visible without them.
+    """Register an instance and its checks atomically, so that it is never visible without them.
 
-    These replace all its earlier checks.  A check whose target is unchanged keeps its result; a new
-    one starts as critical.  Yields what ``Register`` yields.
+    The given checks replace all previous checks. A check whose target is unchanged keeps its
+    result, and a new check starts as critical. The outcome is the same as for ``Register``.
     """
 
     register: Register
@@ -302,22 +324,23 @@ class RegisterChecked(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=F
 
 
 class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
-    """Add an identity, or replace its grants and all its proofs.  Yields 1, or 0 without news.
+    """Create an identity, or replace its grants and credentials.
 
-    One that exists with other grants or proofs is refused unless ``replaces``.
+    If the identity exists with different grants or credentials, the command is refused unless
+    ``replaces`` is set. The outcome is 1, or 0 if nothing changed.
     """
 
     name: str
     grants: Grants
     sha256: bytes
-    """The hash of its token; empty for ``anyone``, and to keep the tokens that it has."""
+    """The token hash. It is empty for ``anyone``, or to keep the existing tokens."""
     lifetime_ms: int = 0
-    """How long the token will do, from now on; 0 means for ever."""
+    """How long the token remains valid, starting now. 0 means that it never expires."""
     replaces: bool = False
 
 
 class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """Give an identity another token, and end its earlier ones after a while.  Yields 0."""
+    """Add a token to an identity, and expire its older tokens after a delay. The outcome is 0."""
 
     name: str
     sha256: bytes
@@ -325,42 +348,50 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
 
 
 class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """Forget an identity, with its sessions, instances and locks.  Yields how many instances."""
+    """Delete an identity along with its sessions, instances and locks.
+
+    The outcome is the number of instances removed.
+    """
 
     name: str
     has_operators: bool = False
-    """Whether even the last admin may go, because the nodes have a secret."""
+    """True if the nodes have a cluster secret, which makes it safe to revoke the last admin."""
 
 
 class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """End the proofs whose time is over.  Yields how many those were."""
+    """Delete expired credentials. The outcome is the number of credentials deleted."""
 
 
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Enforce what identities may do, or let everybody do everything.  Yields 0."""
+    """Turn the enforcement of grants on or off. The outcome is 0."""
 
     is_enforced: bool
     is_first: bool = False
-    """Whether this secures a new registry: the operators of its nodes are its first admins.  It has
-    no effect once there was any identity."""
+    """True if this command secures a new registry, whose first admins are the node operators.
+
+    Such a command has no effect if an identity has ever been created.
+    """
     has_operators: bool = False
-    """Whether the registry can do without an admin, because its nodes have a secret."""
+    """True if the nodes have a cluster secret, so that no admin identity is required."""
 
 
 class Secure(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Let the nodes prove who they are, by the secret that all of them have staged.  Yields 0."""
+    """Require nodes to authenticate with the secret that they have all staged. The outcome is 0."""
 
     fingerprint: str
 
 
 class Reopen(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Make a mixed registry open again: nodes without the secret may join.  Yields 0."""
+    """Switch a mixed registry back to open, so that nodes can join without the secret.
+
+    The outcome is 0.
+    """
 
 
 class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Replace the cluster's secret by one that these nodes have staged.  Yields 0.
+    """Replace the cluster secret with a new secret that the nodes in ``node_keys`` have staged.
 
-    All other nodes are dismissed, and all invites end.
+    All other nodes are dismissed, and all invites are canceled. The outcome is 0.
     """
 
     fingerprint: str
@@ -370,11 +401,14 @@ class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=Fals
 
 
 class FinishRotation(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """Serve no more clients that know only the previous fingerprint.  Yields 0."""
+    """Stop serving clients that still use the previous fingerprint. The outcome is 0."""
 
 
 class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """Let one machine become a node, with this name if there is one.  Yields 0."""
+    """Create an invite that lets one machine join as a node. The outcome is 0.
+
+    If ``name`` is not empty, the new node must use that name.
+    """
 
     sha256: bytes
     name: str
@@ -382,17 +416,17 @@ class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
 
 class AdmitNode(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """Record the key of a node that has proved the secret, or spends an invite.  Yields 0."""
+    """Record the key of a node that joined with the secret or an invite. The outcome is 0."""
 
     node_key: bytes
     name: str
     nid: int = 0
-    """0 if the node has not drawn its id yet."""
+    """The node id, or 0 if the node has not generated it yet."""
     invite: bytes = b""
 
 
 class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
-    """Refuse the key of a node for ever, because it was removed in this epoch.  Yields 0."""
+    """Permanently reject the key of a node that was removed in ``epoch``. The outcome is 0."""
 
     node_key: bytes
     name: str
@@ -400,20 +434,20 @@ class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False
 
 
 class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """The first command of a write says for whom it is, and yields nothing.
+    """Name the identity on whose behalf a write is made.
 
-    If the identity is gone or has changed since, all others of the write are refused with
-    ``IDENTITY_CHANGED``.
+    This must be the first command of the write, and it has no outcome. If the identity was revoked
+    or changed in the meantime, the remaining commands are refused with ``IDENTITY_CHANGED``.
     """
 
     name: str
     generation: int
     protocol: str = ""
-    """The protocol that the write came by."""
+    """The protocol over which the write arrived."""
     address: str = ""
-    """The host that it came from."""
+    """The host that sent the write."""
     quota: Quota | None = None
-    """It comes from an option of the node that was asked, so the entry must tell the others."""
+    """The quota configured on the receiving node. It is logged so that all nodes apply the same."""
 
 
 IdentityCommand = PutIdentity | AddCredential | RevokeIdentity | ExpireCredentials | SetAccess
@@ -438,29 +472,32 @@ Command = (
     | ActFor
 )
 ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckCommand
-"""Commands that a client may send; the node that owns its session creates the others."""
+"""The commands that a client may send. All other commands are created by nodes."""
 
 
 IDENTITY_CHANGED: Final = "identity-changed"
-"""The code of that refusal, which stays in the node: the door decides anew."""
+"""The refusal code for a write whose identity changed before the write was applied.
+
+Clients never see this code, because the node authorizes the write again.
+"""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a command had no effect: the code of an error in ``waypost.errors``, and its message."""
+    """The outcome of a rejected command: an error code from ``waypost.errors`` and a message."""
 
     code: str
     message: str
 
 
 Outcome = int | Refused | bytes
-"""What a command yields, as its docstring says, or why it was refused."""
+"""The result of a command, as described in its docstring, or the reason for its refusal."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The client and the number of a write, by which a repeated write is recognised.
+    """The client id and sequence number of a write, used to detect duplicates.
 
-    A client process draws a random id once.  It uses each number for one write only, in growing
-    order.
+    A client process generates its random id once. It gives each new write a higher sequence number
+    than the last.
     """
 
     client: str
@@ -468,7 +505,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 Part = list[Command] | bytes | msgspec.Raw
-"""The commands of one write, or their bytes if they have not been decoded."""
+"""The commands of one write, either decoded or still encoded."""
 
 
 class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -477,14 +514,15 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamp_ms: int
     parts: Sequence[Part]
     origins: Sequence[Origin | None] = ()
-    """One for each part, or empty if no part has one."""
+    """The origin of each part, or empty if no part has an origin."""
     wall_ms: int = 0
-    """The leader's wall clock, in Unix time, for people to read; 0 in entries of older versions.
+    """The leader's wall clock in Unix time, or 0 in entries written by older versions.
 
-    Cluster time is not for them: it stands still while nobody leads.
+    This is the time shown to users. Cluster time is unsuitable for display, because it pauses while
+    there is no leader.
     """
     protocols: Sequence[str] = ()
-    """The door that each part came by, or empty if none came by one."""
+    """The protocol over which each part arrived, or empty if all parts are internal."""
 
 
 class _ReadBatch(LogBatch, frozen=True, array_like=True, gc=False):
@@ -504,7 +542,7 @@ def encode_batch(
     wall_ms: int = 0,
     protocols: Sequence[str] = (),
 ) -> bytes:
-    """Build the payload of an entry from parts that are already encoded, each as an array."""
+    """Build the payload of a log entry from parts that are already encoded as arrays."""
     rest: list[object] = [origins, wall_ms, protocols]
     while rest and not rest[-1]:
         rest.pop()
@@ -513,17 +551,17 @@ def encode_batch(
 
 
 def encode_part(commands: list[Command]) -> bytes:
-    """Encode one part of a batch, as clients do."""
+    """Encode the commands of one write in the same format that clients use."""
     return _encoder.encode(commands)
 
 
 def commands_of(part: Part) -> list[Command]:
-    """Decode one part of a batch, unless that has been done."""
+    """Return the commands in a part, decoding it if necessary."""
     return part if isinstance(part, list) else _part_decoder.decode(part)
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:
-    """Read the payload of an entry that ``encode_batch`` built.  Its parts stay bytes."""
+    """Decode a payload built by ``encode_batch``, leaving its parts encoded."""
     return _batch_decoder.decode(payload)
 
 

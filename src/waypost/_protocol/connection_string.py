@@ -1,11 +1,13 @@
-"""The string that 'waypost allow' prints: where a registry is, and the token that it knows.
+"""Parse and format the connection strings that 'waypost allow' prints.
 
-    wpt_...@10.0.0.1:8300,10.0.0.2:8300#f00d...    a token, addresses, and a fingerprint
-    @/run/secrets/waypost                          a file that has such a string
-    10.0.0.1:8300                                  addresses alone
+The following forms are accepted:
 
-With the fingerprint, a client speaks to the nodes of that registry alone, by TLS.  Tokens are
-secrets: nothing here, and no error, shows one.
+    wpt_...@10.0.0.1:8300,10.0.0.2:8300#f00d...    a token, addresses and a fingerprint
+    @/run/secrets/waypost                          a file that contains a connection string
+    10.0.0.1:8300                                  addresses only
+
+If the string has a fingerprint, the client uses TLS and connects only to nodes of that registry.
+Tokens are secret, so they never appear in a repr or an error message.
 """
 
 import re
@@ -22,29 +24,30 @@ from waypost.errors import Invalid, Unavailable
 
 _SCHEME: Final = "waypost://"
 _VARIABLE: Final = "WAYPOST="
-"""What 'waypost allow' prints begins so, and may be kept in a file as it is."""
+"""The prefix that 'waypost allow' prints. It is accepted so that the output can be saved as is."""
 
 _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 
 
 class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """What such a string says."""
+    """A parsed connection string."""
 
     addresses: tuple[Address, ...]
     token: str = ""
     fingerprint: str = ""
-    """Of the registry's key; with one, only its own nodes are told anything."""
+    """The fingerprint of the registry key. If set, requests are sent only to verified nodes."""
     file: Path | None = None
-    """Where it was read, and is read again."""
+    """The file that the string was read from, if any. ``present`` reads it again."""
 
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"
 
     def present(self) -> "ConnectionString":
-        """What it says now: a token in a file may have been replaced.
+        """Return the current value, reloading the file in case the token was replaced.
 
-        Raises ``Unavailable`` if the file cannot be read.
+        Raises:
+            Unavailable: The file cannot be read or parsed.
         """
         if self.file is None:
             return self
@@ -55,7 +58,12 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 def parse_connection_string(text: str) -> ConnectionString:
-    """Read a connection string, or the file that it names; raises ``Invalid``."""
+    """Parse a connection string, or load it from a file if the text is ``@path``.
+
+    Raises:
+        Invalid: The string is malformed, or the file cannot be read.
+        Unauthenticated: The token is truncated or mistyped.
+    """
     text = text.strip()
     if not text.startswith("@"):
         return _parse(text.removeprefix(_VARIABLE))
@@ -63,22 +71,23 @@ def parse_connection_string(text: str) -> ConnectionString:
     try:
         found = _parse(file.read_text().strip().removeprefix(_VARIABLE))
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is no text"
+        why = error.strerror if isinstance(error, OSError) else "not a text file"
         raise Invalid(
-            f"address: {file} cannot be read ({why}): it should have what 'waypost allow' printed",
+            f"The file {file} cannot be read ({why}). It should contain the connection string "
+            "printed by 'waypost allow'.",
             field="address",
         ) from None
     return msgspec.structs.replace(found, file=file)
 
 
 def connection_text(token: str, addresses: Iterable[object], fingerprint: str) -> str:
-    """Write such a string."""
+    """Format a connection string, omitting the token and the fingerprint if they are empty."""
     text = f"{token}@{','.join(map(str, addresses))}#{fingerprint}"
     return text.removeprefix("@").removesuffix("#")
 
 
 def without_token(text: str) -> str:
-    """A connection string as it may be shown."""
+    """Return a connection string with its secrets removed, so that it is safe to display."""
     shown = text if text.startswith("@") else text.rpartition("@")[2].partition("#")[0]
     return _SECRET.sub("...", shown)
 
@@ -86,7 +95,8 @@ def without_token(text: str) -> str:
 def _parse(text: str) -> ConnectionString:
     if is_static(text):
         raise Invalid(
-            "address: 'static:' lists instances, and this needs a registry: give its 'host:port'",
+            "A 'static:' address lists instances, but this operation requires a registry. Use "
+            "the registry's 'host:port'.",
             field="address",
         )
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
@@ -94,7 +104,7 @@ def _parse(text: str) -> ConnectionString:
         validate_token(token)
     elif _SECRET.search(rest):
         raise Invalid(
-            "address: there is a token, and no address: write it as 'wpt_...@host:port'",
+            "The connection string has a token but no address. Use the form 'wpt_...@host:port'.",
             field="address",
         )
     else:
@@ -102,8 +112,8 @@ def _parse(text: str) -> ConnectionString:
     addresses, mark, fingerprint = rest.partition("#")
     if mark and not _FINGERPRINT.fullmatch(fingerprint):
         raise Invalid(
-            "address: after '#' there must be 32 hexadecimal digits, the fingerprint of the "
-            "registry: copy the whole line",
+            "The registry fingerprint after '#' must have 32 hexadecimal digits. Copy the entire "
+            "connection string.",
             field="address",
         )
     return ConnectionString(

@@ -1,8 +1,8 @@
-"""Secrets as text: a prefix that says what it is, 256 random bits and a checksum.
+"""Encode secrets as text that consists of a type prefix, 256 random bits and a checksum.
 
-They have letters and digits alone, so that they fit into a URL, a shell and a file of settings.
-Users may bring a secret of their own if it is random, too: nothing else protects it, no salt and no
-limit on guesses.
+The encoding uses only letters and digits, so a secret needs no quoting in URLs, shell commands or
+configuration files. Users may supply their own secret, but it must be random. Hashes are not salted
+and guesses are not rate-limited, so randomness is the only protection.
 """
 
 import re
@@ -10,31 +10,35 @@ from typing import Final
 from zlib import crc32
 
 SECRET_BYTES: Final = 32
+"""The entropy of a generated secret. 256 bits match the size of the SHA-256 hash that stores it."""
 HEX_DIGITS_MIN: Final = 30
+"""The minimum length of a user-supplied secret. It equals 120 bits, so a random UUID qualifies."""
 _DIFFERENT_DIGITS_MIN: Final = 8
-"""Of 30 random digits, fewer are different once in five million times."""
+"""The minimum number of distinct digits. 30 random digits fail this test once in five million."""
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _RANDOM_CHARS: Final = 43
+"""The number of base-62 digits needed for 256 bits."""
 _CHECKSUM_CHARS: Final = 6
+"""The number of base-62 digits needed for a CRC-32."""
 _HEX: Final = re.compile(r"[0-9a-f]+")
 
 
 def secret_text(prefix: str, random: bytes) -> str:
-    """Write ``SECRET_BYTES`` random bytes as text."""
+    """Encode ``SECRET_BYTES`` random bytes as text with a prefix and a checksum."""
     assert len(random) == SECRET_BYTES
     body = _in_base62(int.from_bytes(random, "big"), _RANDOM_CHARS)
     return prefix + body + _checksum(body)
 
 
 def is_complete(prefix: str, text: str) -> bool:
-    """Whether a text with this prefix was copied whole and without a mistake."""
+    """Return True if a secret has the expected length and a valid checksum."""
     body = text.removeprefix(prefix)
     is_long_enough = len(body) == _RANDOM_CHARS + _CHECKSUM_CHARS
     return is_long_enough and _checksum(body[:_RANDOM_CHARS]) == body[_RANDOM_CHARS:]
 
 
 def is_random(text: str) -> bool:
-    """Whether a secret of the user's own cannot be guessed: 120 random bits, in hexadecimal."""
+    """Return True if a user-supplied secret looks like at least 120 random bits in hexadecimal."""
     digits = text.lower().replace("-", "")
     return (
         _HEX.fullmatch(digits) is not None
@@ -52,5 +56,5 @@ def _in_base62(number: int, length: int) -> str:
     for _ in range(length):
         number, digit = divmod(number, len(_DIGITS))
         digits.append(_DIGITS[digit])
-    assert not number, "it has more digits"
+    assert not number, "The number must fit in the given length."
     return "".join(reversed(digits))

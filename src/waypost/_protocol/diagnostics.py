@@ -10,38 +10,38 @@ from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
 
 LIMIT_MAX: Final = 1_000
-"""The most changes in one history request. It bounds the size of a response."""
+"""The maximum number of changes per history request. It bounds the size of a response."""
 
 
 class PastChange(msgspec.Struct, frozen=True):
-    """One change of an instance."""
+    """A change to an instance, as recorded in the history."""
 
     revision: Revision
     time_ms: int
-    """Unix time."""
+    """The time of the change, as Unix time in milliseconds."""
     kind: ChangeKind
     protocol: str
-    """Empty if the registry has made the change itself, as when a lease ends."""
+    """The protocol of the write. Empty for internal changes, such as a lease expiry."""
     by: str
-    """The identity.  Like ``address``, it is told only to those who may operate the service."""
+    """The author's identity. This and ``address`` require permission to operate the service."""
     address: str
     instance: InstanceView
-    """As it was afterwards; its ``why`` has the reason."""
+    """The instance after the change. Its ``why`` field contains the reason."""
 
 
 class PastChanges(msgspec.Struct, frozen=True):
-    """Changes, the newest first."""
+    """One page of changes, ordered from newest to oldest."""
 
     changes: list[PastChange]
     before: Revision = 0
-    """Ask with this for the older ones; 0 if there are none."""
+    """The cursor for requesting the next page of older changes, or 0 on the last page."""
     is_complete: bool = True
-    """False if the history no longer reaches back as far as was asked."""
+    """False if part of the requested time range has already been dropped from the history."""
 
 
 class _WireChange(PastChange, frozen=True):
     protocol: str = msgspec.field(name="door")
-    """Version 1 of the native protocol fixes this key."""
+    """The key keeps its original name for compatibility with version 1 of the native protocol."""
 
 
 class _WireChanges(msgspec.Struct, frozen=True):
@@ -64,47 +64,50 @@ def decode_history(data: bytes) -> PastChanges:
 
 
 class PastService(msgspec.Struct, frozen=True):
-    """The instances of a service at some moment."""
+    """The instances that a service had at a point in the past."""
 
     records: list[Record]
     uncertain: list[InstanceId]
-    """They were there, but their state is forgotten: they are shown as after their next change."""
+    """Instances whose state at that time is no longer in the history.
+
+    Their records show the state after their next change.
+    """
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
-    """How many instances a service has, which may be none."""
+    """The instance counts of a service. All counts may be zero."""
 
     service: str
     instances: int
     pickable: int
     by_health: dict[str, int]
-    """``suspect`` counts as a health here."""
+    """The number of instances in each health state, with ``suspect`` as an additional state."""
 
 
 class MemberHealth(msgspec.Struct, frozen=True):
-    """A node of the cluster."""
+    """The health of one cluster node."""
 
     name: str
     role: str
-    """``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (on an etcd) or ``away``."""
+    """``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (etcd only) or ``away``."""
     votes: bool
     round: int = 0
     lag: int | None = None
-    """How many committed entries are not on its disk yet; None if it has not said."""
+    """The number of committed entries that the node has not stored yet, or None if unknown."""
     unready_reason: str = msgspec.field(default="", name="trouble")
 
 
 class Overview(msgspec.Struct, frozen=True):
-    """How the registry and its services are now."""
+    """A summary of the current health of the registry and its services."""
 
     status: NodeStatus
     members: list[MemberHealth]
-    """Only for an admin."""
+    """The cluster's nodes. This list is filled in only for admins."""
     quorum: int
-    """How many members must be up; 0 on an etcd."""
+    """The number of members that must be up, or 0 with the etcd engine."""
     down: int
-    """How many of the matching services have no pickable instance."""
+    """The number of matching services that have no pickable instance."""
     degraded: int
     matching: int
     services: list[ServiceHealth]
-    """The worst first."""
+    """The matching services, least healthy first."""

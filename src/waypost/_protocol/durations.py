@@ -18,6 +18,7 @@ _UNIT_NS: Final = {
     "h": 3600 * 10**9,
     "d": 86_400 * 10**9,
 }
+"""The number of nanoseconds in each unit. Like Go, it accepts both Unicode forms of "µ"."""
 _NUMBER: Final = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
 _TERM: Final = re.compile(rf"({_NUMBER})({'|'.join(_UNIT_NS)})")
 _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
@@ -25,7 +26,7 @@ _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
 DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|{_TERMS.pattern})$"
 """The grammar of ``parse_duration``, for JSON Schema."""
 DURATION_CHARS_MAX: Final = 256
-"""Limits the size of the integers that a request can make the server compute with."""
+"""The maximum length of a duration. It bounds the size of the integers that parsing produces."""
 _NS_MAX: Final = 2**63 - 1
 """The longest duration in Go, about 292 years."""
 

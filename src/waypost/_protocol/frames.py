@@ -1,8 +1,8 @@
-"""Length-prefixed frames, the unit of all messages on a native connection.
+"""Encode and decode the length-prefixed frames that carry all native protocol messages.
 
-A frame is ``length u32 | kind u8 | id u32 | body``, big-endian.  ``length`` counts what follows it,
-so it is 5 for an empty body.  This module does no I/O and does not know what the kinds mean: it
-takes bytes in whatever chunks they arrive, and returns frames.
+A frame is ``length u32 | kind u8 | id u32 | body``, in big-endian byte order. ``length`` counts the
+bytes that follow it, so it is 5 for an empty body. This module performs no I/O and does not
+interpret the frame kinds. It accepts bytes in chunks of any size and returns complete frames.
 """
 
 from struct import Struct
@@ -16,11 +16,13 @@ _COUNTED: Final = _HEAD_BYTES - 4
 _unpack = _HEAD.unpack_from
 
 HANDSHAKE_BYTES_MAX: Final = 4 << 10
-"""The largest first frame of a connection.  Until it has come, a node knows nothing of the sender,
-and keeps no more for him."""
+"""The maximum size of the first frame on a connection.
+
+The sender is still unauthenticated at that point, so a node buffers very little for it.
+"""
 
 Frame = tuple[int, int, bytes]
-"""Kind, id and body."""
+"""A decoded frame as (kind, id, body)."""
 
 
 def encode_frame(kind: int, frame_id: int, body: bytes = b"") -> bytes:
@@ -28,10 +30,10 @@ def encode_frame(kind: int, frame_id: int, body: bytes = b"") -> bytes:
 
 
 class FrameReader:
-    """Cuts a stream of bytes into frames.
+    """An incremental parser that splits a byte stream into frames.
 
-    It never keeps a complete frame, so its memory is limited to ``bytes_max`` and one chunk,
-    however small the chunks are.  Each byte is copied a limited number of times.
+    Complete frames are never buffered, so memory use is at most ``bytes_max`` plus one chunk. Each
+    byte is copied a bounded number of times, no matter how small the chunks are.
     """
 
     __slots__ = ("_buffer", "_bytes_max", "_missing")
@@ -40,21 +42,21 @@ class FrameReader:
         self._bytes_max = bytes_max
         self._buffer = bytearray()
         self._missing = 0
-        """How many bytes must still arrive before a frame can be complete."""
+        """The minimum number of bytes still needed to complete the current frame."""
 
     @property
     def unfinished_bytes(self) -> int:
-        """How much has arrived of a frame that is not complete yet."""
+        """The number of buffered bytes that belong to an incomplete frame."""
         return len(self._buffer)
 
     def feed(self, chunk: bytes) -> list[Frame]:
-        """Add a chunk and return the frames that are now complete.
+        """Add a chunk and return the frames that it completes.
 
-        Raises ``ProtocolViolation`` for a frame that is too long or too short.  After that, nothing
-        on this connection can be trusted.
+        Raises:
+            ProtocolViolation: A frame is too long or too short. The connection is then unusable.
         """
         if not self._buffer:
-            # The usual case is one complete frame in one chunk.
+            # Fast path for the common case, in which a chunk contains exactly one frame.
             if len(chunk) >= _HEAD_BYTES:
                 length, kind, frame_id = _unpack(chunk)
                 if len(chunk) == 4 + length and _COUNTED <= length <= self._bytes_max:
@@ -74,8 +76,9 @@ class FrameReader:
             length, kind, frame_id = _unpack(chunk, at)
             if not _COUNTED <= length <= self._bytes_max:
                 raise ProtocolViolation(
-                    f"frame length {length} is outside {_COUNTED} to {self._bytes_max} bytes: "
-                    "split the request, or check that this port speaks the native protocol"
+                    f"The frame length {length} is outside the range of {_COUNTED} to "
+                    f"{self._bytes_max} bytes. Split the request, or check that this port uses "
+                    "the native protocol."
                 )
             after = at + 4 + length
             if after > end:

@@ -1,17 +1,17 @@
-"""Health checks and nodes: what the registry knows about an instance besides its own report.
+"""Definitions, states and validation of health checks and nodes.
 
-A ``Check`` says what is probed, how often, and how many results in a row change its status.  A
-``CheckState`` is a check with its latest result.  A check belongs to one instance, or to a node: a
-machine or an agent that instances run on (``Instance.node``).  The check of a node applies to all
-instances on it.
+A ``Check`` defines the target to probe, the interval, and the number of consecutive results that
+change the status. A ``CheckState`` is a check with its latest result. A check belongs either to one
+instance or to a node, which here means the machine or agent that instances run on
+(``Instance.node``). A node check applies to all instances on that node.
 
-The health of an instance is the worst of what its provider declared and what its checks found
-(``worst``).  An instance that was drained stays ``draining``.
+The health of an instance is the worst of its declared health and its check results (see ``worst``).
+A drained instance stays ``draining``.
 
-This module has no clock and no I/O.  All limits are defined here, and code behind
-``validate_check`` and ``validate_node`` does not check them again.  Scripts are special: a node
-runs them only if it was started with ``--check-scripts``, and accepts them only from programs on
-its own machine, through the Consul door.
+This module uses no clock and performs no I/O. It defines all limits, and code that runs after
+``validate_check`` or ``validate_node`` does not check them again. Script checks are restricted. A
+node runs them only if it was started with ``--check-scripts``, and accepts them only from local
+programs through the Consul API.
 """
 
 import re
@@ -34,40 +34,58 @@ from waypost.model import (
 )
 
 OpenKind = Literal["ttl", "http", "tcp", "grpc", "manual", "alias"]
-"""The kinds of checks that any client may register."""
+"""The check kinds that any client may register."""
 CheckKind = Literal[OpenKind, "script"]
 DIALLED_KINDS: Final = ("http", "tcp", "grpc")
-"""The kinds for which a node connects to the target."""
+"""The check kinds for which a node opens a connection to the target."""
 CheckStatus = Literal["passing", "warning", "critical"]
 NodeName = str
 CheckKey = tuple[ServiceName, InstanceId, NodeName, str]
-"""Service and instance id, or node, and the id of the check."""
+"""The key of a check as (service, instance id, node, check id).
+
+Either the service and the instance id are empty, or the node is empty.
+"""
 
 CHECKS_PER_OWNER_MAX: Final = 64
+"""The maximum number of checks per instance or node. Every health change scans all of them."""
 TARGET_CHARS_MAX: Final = 2_048
+"""The maximum length of a target or script argument. It matches the customary limit for URLs."""
 ARGS_MAX: Final = 64
+"""The maximum number of script arguments. It bounds the size of a check in the log."""
 OUTPUT_BYTES_MAX: Final = 4_096
+"""The maximum size of the stored check output. It matches Consul's default."""
 BODY_CHARS_MAX: Final = 4_096
+"""The maximum length of a probe's request body. Every node stores it, so it is kept small."""
 HEADERS_MAX: Final = 32
+"""The maximum number of probe headers. It bounds the size of a check in the log."""
 HEADER_CHARS_MAX: Final = 8_192
-"""Large enough for access tokens."""
+"""The maximum length of a header value. It is large enough for access tokens."""
 INTERVAL_MS_MIN: Final = 1_000
+"""The shortest probe interval. It matches Consul's minimum and limits the load on targets."""
 INTERVAL_MS_DEFAULT: Final = 10_000
+"""The default probe interval, which balances detection time against probe load."""
 INTERVAL_MS_MAX: Final = 24 * 3_600_000
+"""The longest probe interval. A check that runs less than daily is probably a unit mistake."""
 TIMEOUT_MS_DEFAULT: Final = 10_000
+"""The default probe timeout. It matches Consul's default for HTTP and TCP checks."""
 CHECK_TTL_MS_MIN: Final = 50
+"""The shortest check TTL. A shorter TTL would expire from scheduling delays alone."""
 CHECK_TTL_MS_MAX: Final = 3_650 * 24 * 3_600_000
+"""The longest check TTL. Ten years is long enough for clients that mean "never expire"."""
 IN_A_ROW_MAX: Final = 100
+"""The upper limit for ``up_after`` and ``down_after``, so that a status can still change."""
 DEREGISTER_AFTER_MS_MAX: Final = CHECK_TTL_MS_MAX
+"""The longest deregistration delay. Like the longest TTL, it effectively means "never"."""
 NODE_CHARS_MAX: Final = 253
+"""The maximum length of a node name, which is the maximum length of a DNS name."""
 PROBE_HEADER: Final = "waypost-probe"
-"""Header that marks a probe over HTTP, so that a registry can tell it from a local program."""
+"""The header that marks HTTP probes, so that a registry never mistakes one for a local client."""
 
 _PRINTED: Final[re.Pattern[str]] = re.compile(r"[^\x00-\x1f\x7f]+")
 _METHOD: Final = re.compile(r"[A-Z]{1,16}")
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}")
 FRAMING: Final = frozenset(("connection", "content-length", "transfer-encoding", "upgrade"))
-"""Headers that say where a request ends: with them, a body could smuggle in a second request."""
+"""Headers that control request framing. Allowing them would enable request smuggling."""
 _URL: Final = re.compile(
     r"(?i:https?)://(?:[^/?#]*@)?(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))(?::(\d{0,5}))?(?:[/?#].*)?"
 )
@@ -76,57 +94,77 @@ _FINDINGS: Final = re.compile(
     r"(?<=: )(it needs a token|it refuses its address as Host|this node may not connect|timed out"
     r"|[Cc]onnection refused|(?!40[13]|421)[1-5]\d\d\b)"
 )
+"""Matches the phrases in a probe's output that are safe to repeat in an instance's ``why``.
+
+The match becomes replicated state, so the phrases must stay the same across versions.
+"""
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What to probe, and how."""
+    """The definition of a health check."""
 
     id: str
-    """Unique among the checks of its instance or node."""
+    """The check id, which must be unique within the instance or node."""
     name: str = ""
     kind: CheckKind = "ttl"
-    """``ttl``: critical unless somebody reports in time.  ``manual``: only reports change it.
-    ``alias``: copies the health of the instance in ``target``.  ``script``: runs ``args``.  The
-    registry probes the others."""
+    """The type of check.
+
+    A ``ttl`` check becomes critical unless a report arrives in time. A ``manual`` check changes
+    only through reports. An ``alias`` check mirrors the health of the instance in ``target``. A
+    ``script`` check runs ``args``. For the other kinds, the registry probes ``target``.
+    """
     target: str = ""
-    """A URL; ``host:port``; ``host:port/service`` for gRPC; ``service/instance`` for an alias.
-    Without a host, the machine of the node that probes."""
+    """The target to probe.
+
+    This is a URL for HTTP, ``host:port`` for TCP, ``host:port/service`` for gRPC, or
+    ``service/instance`` for an alias. If the host is omitted, the probing node's machine is used.
+    """
     interval_ms: int = INTERVAL_MS_DEFAULT
     timeout_ms: int = 0
-    """0 means 10 s, or the interval if that is shorter.  It may be longer than the interval."""
+    """The probe timeout, which may exceed the interval.
+
+    0 selects 10 seconds or the interval, whichever is shorter.
+    """
     ttl_ms: int = 0
     method: str = "GET"
     headers: dict[str, str] = {}
     body: str = ""
     tls_skip_verify: bool = False
     up_after: int = 2
-    """How many good probes in a row make it pass again.  Here and in ``down_after``, the second
-    probe does not wait for the interval."""
+    """The number of consecutive successful probes that make the check pass.
+
+    For both this field and ``down_after``, the second probe runs without waiting for the interval.
+    """
     down_after: int = 2
-    """How many bad probes in a row make it critical."""
+    """The number of consecutive failed probes that make the check critical."""
     deregister_after_ms: int = 0
-    """An instance is deregistered when its check has been critical for this long; 0 means never."""
+    """How long the check may stay critical before the instance is deregistered. 0 means forever."""
     notes: str = ""
     tls: bool = False
-    """Whether a ``tcp`` or ``grpc`` target uses TLS.  For ``http``, the URL says so."""
+    """Whether a ``tcp`` or ``grpc`` check uses TLS. An ``http`` check uses the URL scheme."""
     args: tuple[str, ...] = ()
-    """For a script: the program and its arguments."""
+    """The program and arguments of a script check."""
     runs_on: NodeName = ""
-    """For a script: the only node of the registry that runs it."""
+    """The registry node that runs a script check. No other node runs it."""
     follow_redirects: bool = True
-    """For ``http``: whether to follow a redirect.  If not, a redirect is critical."""
+    """Whether an ``http`` check follows redirects. If False, a redirect counts as critical."""
     tls_server_name: str = ""
-    """The name that the target's certificate must have, if it is not the host in ``target``."""
+    """The name to expect in the target's certificate. Defaults to the host in ``target``."""
     external: str = ""
-    """For ``manual``: what an external prober needs to know, in the format of the door that
-    registered the check.  The registry keeps it and does not read it."""
+    """The definition of a ``manual`` check for use by an external prober.
+
+    The format depends on the API that registered the check. The registry stores the value without
+    interpreting it.
+    """
     registered_from: str = ""
-    """If a node connects to the target: the host that this definition came from, on which depends
-    whether it may.  The door sets this; empty if it is not known."""
+    """The host that registered this check, or "" if unknown.
+
+    The receiving API sets this field. It determines whether a node may connect to the target.
+    """
 
     @property
     def probe_timeout_ms(self) -> int:
-        """How long one probe may take.  The next one starts after it has ended."""
+        """The effective probe timeout. Probes of the same check never overlap."""
         return self.timeout_ms or min(TIMEOUT_MS_DEFAULT, self.interval_ms)
 
 
@@ -134,22 +172,22 @@ class CheckState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A check, its owner and its latest result."""
 
     service: ServiceName
-    """Empty for the check of a node."""
+    """The service of the owning instance, or "" for a node check."""
     id: InstanceId
     node: NodeName
-    """Empty for the check of an instance."""
+    """The owning node, or "" for an instance check."""
     check: Check
     status: CheckStatus
     output: str
-    """What the latest probe or report said; at most 4 KiB."""
+    """The output of the latest probe or report, truncated to 4 KiB."""
     since_ms: int
-    """Cluster time since which ``status`` has its present value."""
+    """The cluster time at which ``status`` last changed."""
     revision: Revision
-    """The revision of its latest change."""
+    """The revision at which the check last changed."""
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A machine or an agent that was registered explicitly."""
+    """A machine or agent that was explicitly registered as a node."""
 
     name: NodeName
     address: str = ""
@@ -157,7 +195,7 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tagged_addresses: dict[str, str] = {}
     meta: dict[str, str] = {}
     revision: Revision = 0
-    """The revision of its latest change.  The registry sets it; it is 0 in a request."""
+    """The revision at which the entry last changed. The registry sets it, so requests use 0."""
 
 
 SEVERITIES: Final[dict[Health, int]] = {
@@ -170,7 +208,7 @@ SEVERITIES: Final[dict[Health, int]] = {
 
 
 def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Health, str]:
-    """Return the health of an instance and the reason: as declared, unless a check is worse."""
+    """Return the worst of an instance's declared health and its check results, with the reason."""
     health = declared
     for state in checks:
         if SEVERITIES[state.status] > SEVERITIES[health]:
@@ -181,7 +219,7 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
 
 
 def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
-    """The protocol that an HTTP check is a call of, which its request shows."""
+    """Return the agent protocol that an HTTP check's request uses, or "" if it uses none."""
     if check.kind != "http":
         return ""
     if "a2a-version" in check.headers:
@@ -190,27 +228,31 @@ def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
 
 
 def _why_unlisted(state: CheckState) -> str:
-    """Everybody may read this, so it repeats only the probe's own words from the output."""
+    """Explain why an MCP server or agent is not listed, or return "" for any other check.
+
+    The result is visible without permission to read checks, so it quotes only fixed phrases from
+    the probe and never the target's response.
+    """
     protocol = protocol_of(state.check).upper()
     if not protocol:
         return ""
     found = _FINDINGS.search(state.output.partition("Output:")[0])
     finding = f" ({found[0]})" if found else ""
+    # This text is stored in records, so it must be the same in all versions.
     return f": not listed until it answers a call of {protocol}{finding}"
 
 
 def cut_output(output: str) -> str:
-    """Cut the output of a check to 4 KiB of UTF-8."""
+    """Truncate the output of a check to 4 KiB of UTF-8."""
     if len(output) * 4 <= OUTPUT_BYTES_MAX:
         return output
     return output.encode("utf-8", "replace")[:OUTPUT_BYTES_MAX].decode("utf-8", "ignore")
 
 
 def validate_check(check: Check, scripts_on: NodeName = "") -> None:
-    """Raise ``Invalid`` unless every field is within its limits.
+    """Raise ``Invalid`` unless every field of a check is within its limits.
 
-    The error names the field, the limit and the remedy.  A script is refused unless it is to run on
-    the node ``scripts_on``.
+    A script check is accepted only if it is assigned to the node ``scripts_on``.
     """
     validate_check_id(check.id)
     if check.kind == "script" or check.args or check.runs_on:
@@ -224,8 +266,8 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
         _validate_span("ttl", check.ttl_ms, CHECK_TTL_MS_MIN, CHECK_TTL_MS_MAX)
     if not _METHOD.fullmatch(check.method):
         raise Invalid(
-            f"check.method: {check.method[:20]!r} is not an HTTP method: use GET, HEAD or another "
-            "in capital letters",
+            f"The check method {check.method[:20]!r} is not a valid HTTP method. Use an uppercase "
+            "method such as GET or HEAD.",
             field="check.method",
         )
     _validate_headers(check.headers)
@@ -234,8 +276,8 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
     for field, count in (("up_after", check.up_after), ("down_after", check.down_after)):
         if not 1 <= count <= IN_A_ROW_MAX:
             raise Invalid(
-                f"check.{field}: {count} probes in a row is outside 1 to {IN_A_ROW_MAX}: 2 suits "
-                "most, 1 believes every probe",
+                f"The check's {field} must be between 1 and {IN_A_ROW_MAX}, but it is {count}. "
+                "Use 2 for most checks, or 1 to act on every probe.",
                 field=f"check.{field}",
             )
     if check.deregister_after_ms:
@@ -245,35 +287,36 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
 
 
 def validate_checks(checks: Sequence[Check]) -> None:
-    """Raise ``Invalid`` unless one instance may have all these checks."""
+    """Raise ``Invalid`` unless the checks are valid as the complete set for one instance."""
     if len(checks) > CHECKS_PER_OWNER_MAX:
-        raise _invalid("checks", f"{len(checks)} given", CHECKS_PER_OWNER_MAX)
+        raise _invalid("checks", f"{len(checks)} entries", CHECKS_PER_OWNER_MAX)
     known: set[str] = set()
     for check in checks:
         validate_check(check)
         if check.id in known:
             raise Invalid(
-                f"check.id: two checks have the id {check.id[:80]!r}: give each its own id",
+                f"Two checks have the id {check.id[:80]!r}. Give each check a unique id.",
                 field="check.id",
             )
         known.add(check.id)
 
 
 def validate_check_id(check_id: str) -> None:
-    """Raise ``Invalid`` unless the text is a valid id of a check."""
+    """Raise ``Invalid`` unless the text is a valid check id."""
     if not _PRINTED.fullmatch(check_id):
         raise Invalid(
-            f"check.id: {check_id[:80]!r} must be text without control characters, such as 'http' "
-            "or 'service:web-1'",
+            f"The check id {check_id[:80]!r} is empty or contains control characters. Use an id "
+            "such as 'http' or 'service:web-1'.",
             field="check.id",
         )
 
 
 def validate_check_owner(service: ServiceName, instance_id: InstanceId, node: NodeName) -> None:
-    """Raise ``Invalid`` unless the arguments name either an instance or a node."""
+    """Raise ``Invalid`` unless the arguments identify exactly one instance or node."""
     if bool(service) == bool(node):
         raise Invalid(
-            "check: it belongs to an instance (service and id) or to a node: name one of the two",
+            "A check must belong to either an instance (service and id) or a node. Specify "
+            "exactly one of them.",
             field="node" if node else "service",
         )
     if node:
@@ -284,17 +327,17 @@ def validate_check_owner(service: ServiceName, instance_id: InstanceId, node: No
 
 
 def validate_node_name(name: NodeName) -> None:
-    """Raise ``Invalid`` unless the text is a valid name of a machine or an agent."""
+    """Raise ``Invalid`` unless the text is a valid node name."""
     if len(name) > NODE_CHARS_MAX or not _PRINTED.fullmatch(name):
         raise Invalid(
-            f"node: {name[:80]!r} must be 1 to {NODE_CHARS_MAX} characters without control "
-            "characters: the host name suits most",
+            f"The node name {name[:80]!r} must have 1 to {NODE_CHARS_MAX} characters and no "
+            "control characters. The host name is usually a good choice.",
             field="node",
         )
 
 
 def validate_node(entry: NodeEntry) -> None:
-    """Raise ``Invalid`` unless every field is within its limits; see ``validate_check``."""
+    """Raise ``Invalid`` unless every field of a node entry is within its limits."""
 
     validate_node_name(entry.name)
     for field, text in (("address", entry.address), ("id", entry.id)):
@@ -306,8 +349,9 @@ def validate_node(entry: NodeEntry) -> None:
         for key, value in pairs.items():
             if not 1 <= len(key) <= 128 or len(value) > META_VALUE_CHARS_MAX:
                 raise Invalid(
-                    f"node.{field}: {key[:80]!r} has a value of {len(value)} characters: keys have "
-                    f"1 to 128, values at most {META_VALUE_CHARS_MAX}",
+                    f"The entry {key[:80]!r} in node.{field} is invalid. Keys must have 1 to 128 "
+                    f"characters, and values at most {META_VALUE_CHARS_MAX} (this value has "
+                    f"{len(value)}).",
                     field=f"node.{field}",
                 )
 
@@ -321,48 +365,52 @@ def _validate_target(check: Check) -> None:
             found = _URL.fullmatch(target)
             is_right = found is not None and int(found[1] or 80) in range(1, 65_536)
             is_right = is_right and target.isprintable()
-            remedy = "a URL that begins with http:// or https://"
+            remedy = "Use a URL that starts with http:// or https://."
         case "tcp":
-            is_right, remedy = _is_host_port(target), "host:port, such as 10.0.0.1:8080"
+            is_right, remedy = _is_host_port(target), "Use host:port, such as 10.0.0.1:8080."
         case "grpc":
             address, _, service = target.partition("/")
             is_right = _is_host_port(address) and service.isprintable()
-            remedy = "host:port, or host:port/service"
+            remedy = "Use host:port or host:port/service."
         case "alias":
             service, _, instance_id = target.rpartition("/")
-            is_right, remedy = bool(service and instance_id), "service/instance"
+            is_right, remedy = bool(service and instance_id), "Use service/instance."
         case "ttl" | "manual":
-            is_right, remedy = not target, f"nothing: nobody probes a check of kind {kind!r}"
+            is_right, remedy = (
+                not target,
+                "Omit the target, because this kind of check is not probed.",
+            )
         case "script":
-            is_right, remedy = not target, "nothing: the program stands in 'args'"
+            is_right, remedy = not target, "Omit the target, and put the program in 'args'."
     if not is_right:
         raise Invalid(
-            f"check.target: {target[:80]!r} of a {kind} check: give {remedy}", field="check.target"
+            f"The target {target[:80]!r} is not valid for a check of kind {kind!r}. {remedy}",
+            field="check.target",
         )
 
 
 def _validate_script(check: Check, scripts_on: NodeName) -> None:
     if not scripts_on or check.kind != "script" or check.runs_on != scripts_on:
         raise Invalid(
-            "check.kind: a script is taken by the Consul door alone, from a program on the machine "
-            "of a node that was started with --check-scripts, and in a secured registry only by "
-            "the node's unix socket: use ttl, http, tcp or grpc",
+            "Script checks are accepted only through the Consul API, from a local program, on a "
+            "node started with --check-scripts. A secured registry also requires the node's Unix "
+            "socket. Use a ttl, http, tcp or grpc check instead.",
             field="check.kind",
         )
     if not 1 <= len(check.args) <= ARGS_MAX or not check.args[0]:
         raise Invalid(
-            f"check.args: {len(check.args)} given: name a program and its arguments, at most "
-            f"{ARGS_MAX} in all",
+            f"A script check needs a program and at most {ARGS_MAX} args in total, but it has "
+            f"{len(check.args)}. List the program first, followed by its arguments.",
             field="check.args",
         )
     for arg in check.args:
         if len(arg) > TARGET_CHARS_MAX or "\0" in arg:
-            raise _invalid("check.args", f"one of {len(arg)} characters", TARGET_CHARS_MAX)
+            raise _invalid("check.args", f"{len(arg)} characters in one argument", TARGET_CHARS_MAX)
 
 
 def _is_host_port(text: str) -> bool:
     try:
-        # As in Go, a missing host means this machine.
+        # As in Go, an empty host means the local machine.
         parse_host_port("localhost" + text if text.startswith(":") else text)
     except ValueError:
         return False
@@ -375,18 +423,18 @@ def _validate_headers(headers: dict[str, str]) -> None:
     for name, value in headers.items():
         if not _HEADER_NAME.fullmatch(name):
             raise Invalid(
-                f"check.headers: {name[:80]!r} is not a valid header name (RFC 9110, 5.1)",
+                f"{name[:80]!r} is not a valid header name for a check (RFC 9110, section 5.1).",
                 field="check.headers",
             )
         if name.lower() in FRAMING:
             raise Invalid(
-                f"check.headers: {name!r} is set by the prober: leave it out",
+                f"The header {name!r} is set by the prober. Remove it from the check's headers.",
                 field="check.headers",
             )
         if len(value) > HEADER_CHARS_MAX or not value.isprintable() or not value.isascii():
             raise Invalid(
-                f"check.headers: the value of {name!r} must be at most {HEADER_CHARS_MAX} "
-                "printable ASCII characters",
+                f"The value of the check header {name!r} must be printable ASCII with at most "
+                f"{HEADER_CHARS_MAX} characters.",
                 field="check.headers",
             )
 
@@ -394,11 +442,11 @@ def _validate_headers(headers: dict[str, str]) -> None:
 def _validate_span(field: str, given_ms: int, least_ms: int, most_ms: int) -> None:
     if not least_ms <= given_ms <= most_ms:
         raise Invalid(
-            f"check.{field}: {given_ms / 1000:g} s is outside {least_ms / 1000:g} s to "
-            f"{most_ms // 3_600_000} h: give a time within that",
+            f"The check's {field} must be between {least_ms / 1000:g} s and "
+            f"{most_ms // 3_600_000} h, but it is {given_ms / 1000:g} s.",
             field=f"check.{field}",
         )
 
 
 def _invalid(field: str, found: str, most: int) -> Invalid:
-    return Invalid(f"{field}: {found}, at most {most}: give less", field=field)
+    return Invalid(f"The field {field} has {found}, but the limit is {most}.", field=field)

@@ -51,7 +51,7 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         host, colon, port = text.rpartition(":")
         if not colon or (":" in host and default_port is not None):
             host, colon = text, ""
-        # Splitting "fe80::1" leaves "fe80:", so that text is a host without a port.
+        # Splitting "fe80::1" at the last colon leaves "fe80:". Such a text has no port.
         is_cut = host.endswith(":") and not host.endswith("::")
         is_valid = (
             not is_cut and (_IPV6 if host.count(":") > 1 else _NAME).fullmatch(host) is not None

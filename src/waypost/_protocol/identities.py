@@ -1,10 +1,10 @@
-"""Identities: who may ask the registry for what, and what proves that somebody is one of them.
+"""Identities, their grants, and the tokens that authenticate them.
 
-The registry knows of a token only its SHA-256.  A token has 120 random bits at least, so nobody can
-find it from its hash, and wrong tokens need no limit.
+The registry stores only the SHA-256 hash of a token. A token has at least 120 random bits, so it
+cannot be recovered from its hash, and failed attempts need no rate limit.
 
-Services are named in grants as the catalog names them.  A name that ends in ``*`` stands for all
-names that begin like it.
+Grants refer to services by their canonical catalog names. A pattern that ends in ``*`` matches
+every name with that prefix.
 """
 
 import re
@@ -19,67 +19,72 @@ from waypost.errors import Invalid, Unauthenticated
 from waypost.model import validate_service
 
 IDENTITIES_MAX: Final = 10_000
+"""The maximum number of identities. Every change to an identity scans all of them."""
 CREDENTIALS_MAX: Final = 4
+"""The maximum number of tokens per identity. It allows a few rotations to overlap."""
 PATTERNS_MAX: Final = 256
+"""The maximum number of patterns in an identity's grants. Permission checks scan them linearly."""
 _PATTERN_CHARS_MAX: Final = 512
+"""The maximum length of a pattern. It bounds the size of an identity in the log and snapshots."""
 ANYONE: Final = "anyone"
-"""The identity of everybody who shows no token."""
+"""The identity of clients that send no token."""
 LOCAL: Final = "local"
-"""In place of ``anyone``, if there is one: whoever comes from the machine of the node."""
+"""The identity of tokenless clients on the node's own machine. If defined, it overrides ``anyone``.
+"""
 DNS: Final = "dns"
-"""Whoever asks by DNS, which has no place for a token."""
+"""The identity of DNS clients, which cannot send a token."""
 WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
-"""Identities that nothing proves: clients are known by how they come."""
+"""The identities that have no token. They are selected by how the client connects."""
 OPERATOR: Final = "operator"
-"""Whoever has the cluster's secret, or comes by the socket of a node."""
+"""The identity of clients that have the cluster secret or connect through a node's Unix socket."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 TOKEN_PREFIX: Final = "wpt_"
 INVITE_PREFIX: Final = "wpn_"
 WARN_OF_END_MS: Final = 7 * 86_400_000
-"""So long before a token ends, its client and the registry say so."""
+"""How long before a token expires the warnings start. A week leaves time to rotate it."""
 
 AuthMode = Literal["open", "mixed", "enforced"]
-"""How far a registry is secured.  While it is mixed, nodes prove who they are, and clients may."""
+"""The registry's security level. In mixed mode, nodes must authenticate and clients may."""
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What an identity may do, by names or by the beginnings of names."""
+    """The permissions of an identity, as lists of names or prefix patterns."""
 
     register: tuple[str, ...] = ()
-    """Services whose instances it may register, change and remove."""
+    """The services whose instances the identity may register, update and deregister."""
     resolve: tuple[str, ...] = ()
-    """Services whose instances it may see."""
+    """The services whose instances the identity may look up."""
     operate: tuple[str, ...] = ()
-    """Services of others whose instances it may drain and remove."""
+    """The services whose instances the identity may drain and remove, regardless of owner."""
     keys: tuple[str, ...] = ()
-    """Keys that it may read, write and lock."""
+    """The keys that the identity may read, write and lock."""
     keys_read: tuple[str, ...] = ()
-    """Keys that it may read."""
+    """The keys that the identity may read."""
     admin: bool = False
-    """Whether it may do everything, and decides what others may."""
+    """Whether the identity has all permissions, including the right to manage identities."""
 
 
 class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What proves an identity: the hash of a token."""
+    """The hash of a token that authenticates an identity."""
 
     sha256: bytes
     until_ms: int = 0
-    """Cluster time at which it ends; 0 means never."""
+    """The cluster time at which the token expires, or 0 if it never expires."""
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A service, a program or a person, and what it may do."""
+    """A named service, program or person, with its grants and credentials."""
 
     name: str
     grants: Grants
     generation: int
-    """Another number after each change of the grants or the proofs."""
+    """A version number that changes whenever the grants or credentials change."""
     credentials: tuple[Credential, ...] = ()
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How much one identity may keep in the registry."""
+    """The limits on the resources that one identity may store in the registry."""
 
     instances: int
     checks: int
@@ -87,24 +92,24 @@ class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), 0)}
-"""Identities that there are until somebody gives them other grants."""
+"""Built-in identities, which apply until an admin defines an identity with the same name."""
 
 
 def covers(patterns: Collection[str], name: str) -> bool:
-    """Whether one of the patterns stands for this name."""
+    """Return True if any of the patterns matches the name."""
     return name in patterns or covers_all(patterns, name)
 
 
 def covers_all(patterns: Collection[str], beginning: str) -> bool:
-    """Whether one of the patterns stands for every name that begins like this."""
-    for pattern in patterns:  # noqa: SIM110 - every request asks, and any() takes twice as long
+    """Return True if one of the patterns matches every name with the given prefix."""
+    for pattern in patterns:  # noqa: SIM110 - this is a hot path, and any() is twice as slow
         if pattern.endswith("*") and beginning.startswith(pattern[:-1]):
             return True
     return False
 
 
 def grants_text(grants: Grants) -> str:
-    """Complete the sentence "it may ..." for people."""
+    """Describe grants as a phrase that completes the sentence "The identity may ..."."""
     by_permission = {
         "register": grants.register,
         "resolve": grants.resolve,
@@ -120,26 +125,31 @@ def grants_text(grants: Grants) -> str:
 
 
 def validate_identity_name(name: str) -> None:
-    """Raise ``Invalid`` unless an identity may have this name."""
+    """Raise ``Invalid`` unless the text is a valid identity name."""
     if not _NAME.fullmatch(name):
         raise Invalid(
-            f"name: {name[:80]!r} is no name of an identity: use 1 to 64 of letters, digits, '.', "
-            "'_' and '-', starting with a letter or a digit",
+            f"{name[:80]!r} is not a valid identity name. Use 1 to 64 letters, digits, '.', '_' "
+            "or '-', starting with a letter or a digit.",
             field="name",
         )
     if name == OPERATOR:
         raise Invalid(
-            f"name: {name!r} is reserved for the holder of the cluster's secret: take another name",
+            f"The name {name!r} is reserved for holders of the cluster secret. Choose another "
+            "name.",
             field="name",
         )
 
 
 def validate_grants(grants: Grants) -> Grants:
-    """Return the grants with the names as the catalog has them, or raise ``Invalid``."""
+    """Validate grants and return them with canonical, sorted names.
+
+    Raises:
+        Invalid: There are too many patterns, or a pattern is malformed.
+    """
     if sum(map(len, msgspec.structs.astuple(grants)[:-1])) > PATTERNS_MAX:
         raise Invalid(
-            f"grants: more than {PATTERNS_MAX} names: give services that belong together a common "
-            "beginning, and name that with a '*'",
+            f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
+            "prefix, and grant that prefix followed by '*'.",
             field="grants",
         )
     return msgspec.structs.replace(
@@ -157,7 +167,7 @@ def _of_service(pattern: str) -> str:
 
 
 def _of_key(pattern: str) -> str:
-    """``ci/`` stands for all keys below it."""
+    """Expand a key pattern with a trailing slash, such as ``ci/``, to match all keys below it."""
     return pattern + "*" if pattern.endswith("/") else pattern
 
 
@@ -170,7 +180,8 @@ def _canonical(
 def _checked(pattern: str) -> str:
     if len(pattern) > _PATTERN_CHARS_MAX:
         raise Invalid(
-            f"grants: {pattern[:40]!r}... is longer than {_PATTERN_CHARS_MAX} characters",
+            f"The grant {pattern[:40]!r}... is longer than {_PATTERN_CHARS_MAX} characters. Use a "
+            "shorter name or a prefix followed by '*'.",
             field="grants",
         )
     return pattern
@@ -180,31 +191,37 @@ def _checked(pattern: str) -> str:
 
 
 def token_of(random: bytes) -> str:
-    """Write 256 random bits as a token."""
+    """Encode 256 random bits as a token."""
     return secret_text(TOKEN_PREFIX, random)
 
 
 def sha256_of(token: str) -> bytes:
-    """The hash by which the registry knows a token."""
+    """Return the hash under which the registry stores a token."""
     return sha256(token.encode()).digest()
 
 
 def sha256_of_name(name: str) -> bytes:
-    """The hash by which the registry knows a name in a certificate.
+    """Return the hash under which the registry stores a name from a client certificate.
 
-    The name is no secret.  No token has the same hash, because UTF-8 has no byte 0xFF.
+    The name is not secret, so it must not be usable as a token. The 0xFF prefix guarantees this,
+    because that byte never occurs in UTF-8.
     """
     return sha256(b"\xff" + name.encode()).digest()
 
 
 def validate_token(token: str) -> None:
-    """Raise an error for a token that was cut or mistyped, or that somebody might guess."""
+    """Check the format of a token.
+
+    Raises:
+        Unauthenticated: A generated token is truncated or mistyped.
+        Invalid: A user-supplied token is too easy to guess.
+    """
     if token.startswith((TOKEN_PREFIX, INVITE_PREFIX)):
         if not is_complete(token[: len(TOKEN_PREFIX)], token):
-            raise Unauthenticated("token: it is not complete, or has a wrong letter: copy it again")
+            raise Unauthenticated("The token is incomplete or contains a typo. Copy it again.")
     elif not is_random(token):
         raise Invalid(
-            "token: somebody might guess it: a token of your own has at least "
-            f"{HEX_DIGITS_MIN} random hexadecimal digits, as 'openssl rand -hex 32' prints them",
+            f"The token is too easy to guess. Use at least {HEX_DIGITS_MIN} random hexadecimal "
+            "digits, such as the output of 'openssl rand -hex 32'.",
             field="token",
         )

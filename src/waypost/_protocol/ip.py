@@ -7,14 +7,17 @@ Address = IPv4Address | IPv6Address
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host is this machine's loopback interface, by its address or as ``localhost``."""
+    """Return True if the host is a loopback address or ``localhost``."""
     found = read_address(host)
     return host == "localhost" if found is None else found.is_loopback
 
 
 @lru_cache(maxsize=65_536)
 def read_address(text: str) -> Address | None:
-    """Read an address, an IPv4-mapped one as IPv4; None if it is not one."""
+    """Parse an IP address, or return None if the text is not one.
+
+    An IPv4-mapped IPv6 address is returned as IPv4.
+    """
     try:
         found = ip_address(text.partition("%")[0])
     except ValueError:

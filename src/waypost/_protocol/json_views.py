@@ -1,6 +1,7 @@
-"""The JSON form of an instance, over HTTP and on the command line.
+"""The JSON representations used by the HTTP API and the command line.
 
-Fields have names instead of positions, and every field but ``site`` is always present.
+Unlike in the wire format, fields are identified by name. Every instance field except ``site`` is
+always present.
 """
 
 import msgspec
@@ -9,11 +10,11 @@ from waypost.model import SITE_KEY, Health, InstanceId, Record, Revision
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
-    """An instance and what the registry knows about it, as JSON."""
+    """The JSON representation of an instance and its state in the registry."""
 
     id: InstanceId
     service: str
-    """The name as it was registered."""
+    """The service name, spelled as it was registered."""
     host: str
     port: int
     weight: float | None
@@ -31,11 +32,11 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     session: str
     revision: Revision
     site: str | msgspec.UnsetType = msgspec.UNSET
-    """Only for an instance of another site."""
+    """The site that the instance belongs to. Omitted for local instances."""
 
 
 def instance_view(record: Record) -> InstanceView:
-    """Return the JSON form of a record."""
+    """Convert a record to its JSON representation."""
     instance = record.instance
     return InstanceView(
         id=instance.id,

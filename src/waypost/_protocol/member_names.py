@@ -1,4 +1,4 @@
-"""Validation of the names of cluster members."""
+"""Validate the names of cluster members."""
 
 import re
 from typing import Final
@@ -9,10 +9,10 @@ _NODE_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def validate_member_name(name: str) -> None:
-    """Raise ``Invalid`` unless this is a valid name for a node."""
+    """Raise ``Invalid`` unless the text is a valid name for a cluster member."""
     if not _NODE_NAME.fullmatch(name):
         raise Invalid(
-            f"name: {name!r} is not a node name: use 1 to 63 lower-case letters, digits and inner "
-            "hyphens",
+            f"{name!r} is not a valid node name. Use 1 to 63 lowercase letters, digits and "
+            "hyphens, and do not start or end with a hyphen.",
             field="name",
         )

@@ -1,7 +1,7 @@
-"""What a consumer asks of one service, and which of its instances answer.
+"""Filter the instances of a service by a query.
 
-All conditions of a query hold together.  Health comes last: the last resort (a suspect, when
-nothing better is left) is looked for among those that match everything else.
+An instance must match all conditions. The health filter runs last, so that the fallback to suspect
+instances considers only instances that match the other conditions.
 """
 
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from waypost.model import Query, Record, resolvable
 
 
 def select(records: Iterable[Record], query: Query) -> list[Record]:
-    """Tell which of the records answer the query, in order of their ids."""
+    """Return the records that match the query, sorted by instance id."""
     chosen = [record for record in records if _matches(record, query)]
     match query.health:
         case "any":

@@ -1,6 +1,7 @@
-"""``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``: no registry at all.
+"""Parse a ``static:`` address, which lists instances instead of naming a registry.
 
-Such a client never connects.  It has these instances as what it last knew.
+An example is ``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``. A client with
+such an address never connects to a registry. It serves the listed instances from its cache.
 """
 
 import re
@@ -15,20 +16,23 @@ _ITEM: Final = re.compile(r"(?:([^=]+)=)?([^=/]+:\d+)")
 
 
 def is_static(text: str) -> bool:
-    """Whether it lists instances.  ``static:8300`` is a registry on a host of that name."""
+    """Return True if the address is a static list of instances.
+
+    ``static:8300`` is not such a list. It refers to a registry on a host named "static".
+    """
     return text == STATIC or (text.startswith(STATIC) and "=" in text)
 
 
 def parse_static(text: str) -> tuple[Instance, ...]:
-    """Read the instances.  An address without a name belongs to the name before it."""
+    """Parse a static list. An address without a service name belongs to the preceding service."""
     instances: list[Instance] = []
     service = ""
     for item in re.findall(r"[^,;\s]+", text.removeprefix(STATIC)):
         found = _ITEM.fullmatch(item)
         if found is None or not (service := found[1] or service):
             raise Invalid(
-                f"address: {item[:80]!r} is not NAME=HOST:PORT: write it as "
-                "'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'",
+                f"The static address {item[:80]!r} does not have the form NAME=HOST:PORT. Use a "
+                "list such as 'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'.",
                 field="address",
             )
         (address,) = parse_addresses(found[2])

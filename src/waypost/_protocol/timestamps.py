@@ -1,4 +1,4 @@
-"""Reads a moment as people write it: ``2h`` ago, ``02:50``, or a date with its time."""
+"""Parse a point in time, given as an age (``2h``), a time of day (``02:50``) or an ISO date."""
 
 import re
 from datetime import datetime, time, timedelta
@@ -8,14 +8,18 @@ from waypost._protocol.durations import parse_duration
 from waypost.errors import Invalid
 
 _AGO: Final = re.compile(r"[^:]*[smhd]")
-"""A duration needs a unit here, because 20261224 is a date."""
+"""Matches an age. The unit is required, because a plain number such as 20261224 is a date."""
 _OF_DAY: Final = re.compile(r"[0-9]{1,2}:.*")
 
 
 def parse_time(field: str, text: str, now: datetime) -> int:
-    """Return Unix time in milliseconds.  Without a zone, the text is in that of ``now``.
+    """Parse a point in time and return it as Unix time in milliseconds.
 
-    A time of day is the latest such moment, so ``23:50`` after midnight is yesterday's.
+    Text without a time zone uses the time zone of ``now``. A time of day refers to its most recent
+    occurrence, so ``23:50`` means yesterday if it is parsed just after midnight.
+
+    Raises:
+        Invalid: The text is not a valid time. The error's field is set to ``field``.
     """
     try:
         if _AGO.fullmatch(text):
@@ -34,6 +38,7 @@ def parse_time(field: str, text: str, now: datetime) -> int:
         )
     except (ValueError, OverflowError):
         raise Invalid(
-            f"{field}: {text[:80]!r} is not a moment: write 2h, 02:50 or 2026-12-24T02:50",
+            f"{text[:80]!r} is not a valid time. Use a format such as 2h, 02:50 or "
+            "2026-12-24T02:50.",
             field=field,
         ) from None

@@ -1,14 +1,14 @@
-"""How a client that knows a registry's fingerprint finds out whether it speaks to one of its nodes.
+"""Verify that a TLS server is a node of the registry with a given fingerprint.
 
-TLS has proved already that the other side owns the key in its certificate.  Anybody can make a
-certificate, so three things are left to check: it has a registry's public key, that key has the
-fingerprint, and it has signed the certificate.  No authority and no clock is asked.
+The TLS handshake has already proved that the server owns the key in its certificate. Since anyone
+can create a certificate, three checks remain. The certificate must embed a registry's public key,
+that key must match the fingerprint, and that key must have signed the certificate. No certificate
+authority or clock is involved. A proxy between the client and the node is harmless, because it
+cannot decrypt the traffic.
 
-It does not matter who carried the bytes: whoever passes them on cannot read them.
-
-This module reads the certificate's DER encoding itself, because cryptography before version 44
-cannot parse the identifier of the registry key's extension. The reader need not be strict. OpenSSL
-has already parsed the certificate, and the registry must have signed the bytes that hold both keys.
+This module parses the certificate's DER encoding itself, because cryptography before version 44
+cannot parse the OID of the registry key extension. The parser need not be strict. OpenSSL has
+already parsed the certificate, and the registry must have signed the bytes that hold both keys.
 """
 
 from functools import lru_cache
@@ -23,25 +23,26 @@ from waypost._protocol.certificates import fingerprint_of
 from waypost.errors import Unavailable
 
 _NODE_CACHE_MAX: Final = 64
+"""The number of verified certificates to cache. It covers all nodes of several clusters."""
 _REGISTRY_OF_NODE: Final = bytes.fromhex("06146983e1af8ed6ffbbaab6f583c2b686fffa94c450")
 """The DER encoding of ``certificates.REGISTRY_OF_NODE``."""
 
 
 @lru_cache(_NODE_CACHE_MAX)
 def check_node(certificate: bytes, fingerprint: str) -> None:
-    """Raise ``Unavailable`` unless this certificate is of a node of that registry."""
+    """Raise ``Unavailable`` unless the certificate belongs to a node of the given registry."""
     try:
         signed, signature, registry = _parse(certificate)
     except ValueError:
-        raise _impostor(fingerprint, "it shows no certificate of a node") from None
+        raise _impostor(fingerprint, "it is not a node certificate") from None
     if fingerprint_of(registry) != fingerprint:
-        raise _impostor(fingerprint, f"it is of the registry {fingerprint_of(registry)}")
+        raise _impostor(fingerprint, f"it belongs to the registry {fingerprint_of(registry)}")
     key = load_der_public_key(registry)
-    assert isinstance(key, ec.EllipticCurvePublicKey), "the registry with this fingerprint made it"
+    assert isinstance(key, ec.EllipticCurvePublicKey), "A registry key must be an EC key."
     try:
         key.verify(signature, signed, ec.ECDSA(hashes.SHA256()))
     except InvalidSignature:
-        raise _impostor(fingerprint, "the registry has not signed its certificate") from None
+        raise _impostor(fingerprint, "it is not signed by the registry") from None
 
 
 def _parse(certificate: bytes) -> tuple[bytes, bytes, bytes]:
@@ -83,7 +84,7 @@ def _bounds(data: bytes) -> tuple[int, int]:
     start = 2
     if length == 0x80:
         raise ValueError("DER does not allow an indefinite length.")
-    if length > 0x80:  # the low bits are the number of length bytes that follow
+    if length > 0x80:  # The low bits give the number of length bytes that follow.
         start += length - 0x80
         length = int.from_bytes(data[2:start], "big")
     if start + length > len(data):
@@ -93,6 +94,7 @@ def _bounds(data: bytes) -> tuple[int, int]:
 
 def _impostor(fingerprint: str, why: str) -> Unavailable:
     return Unavailable(
-        f"it has not proved that it is of the registry {fingerprint}, and was told nothing: {why}: "
-        "see that the address is right, or ask an admin for the present line"
+        f"The server's certificate does not match fingerprint {fingerprint}: {why}. No "
+        "credentials were sent. Check the address, or ask an admin for the current connection "
+        "string."
     )

@@ -1,9 +1,9 @@
 """The messages of the native protocol between clients and nodes.
 
-Every message travels in a frame (``waypost._protocol.frames``): a kind, an id, and one MessagePack
-value as its body.  An answer repeats the id of its request, and all events of a watch carry the
-watch's id.  Structs are positional (``array_like``).  Fields are only ever appended, and a reader
-ignores fields that it does not know, so old and new versions understand each other.
+Every message is sent in a frame (``waypost._protocol.frames``) that has a kind, an id and one
+MessagePack value as its body. A response carries the id of its request, and all events of a watch
+carry the id of the watch. Structs are encoded by position (``array_like``). Fields are only ever
+appended, and readers ignore unknown fields, so old and new versions are compatible.
 
 ``docs/protocol.md`` describes the protocol for authors of clients in other languages.
 """
@@ -29,9 +29,12 @@ from waypost.model import (
 
 PROTOCOL_VERSION: Final = 1
 WRITES_PER_CLIENT: Final = 16
-"""The number of recent writes per client that the server deduplicates."""
+"""The number of recent writes per client that the server deduplicates.
 
-# What a client asks.
+It bounds the memory per client, and also the number of writes that a client can safely retry.
+"""
+
+# Frames sent by clients
 HELLO: Final = 1
 WRITE: Final = 2
 ATTACH: Final = 3
@@ -50,19 +53,21 @@ BACKUP: Final = 15
 ACCESS: Final = 18
 CERTIFICATE: Final = 19
 AUDIT: Final = 20
-"""Asks for the audit trail, from so many milliseconds ago on, or with -1 for its next piece."""
+"""Requests the audit trail. The body is the maximum age in milliseconds, or -1 for the next chunk.
+"""
 SIGHTINGS: Final = 21
-"""The same for what this node alone has seen: log-ins, refusals and reads of keys."""
+"""Requests this node's access log of logins, denials and key reads. The body is as for ``AUDIT``.
+"""
 LOAD: Final = 22
 INSPECT: Final = 23
 CHOICE: Final = 24
-"""Answers ``WHICH``, with the id of the watch."""
+"""The response to ``WHICH``. It carries the id of the watch."""
 
-# Either side.
+# Frames sent by either side
 PING: Final = 16
 PONG: Final = 17
 
-# What a node answers and tells.
+# Frames sent by nodes
 WELCOME: Final = 32
 OUTCOMES: Final = 33
 RESOLVED: Final = 34
@@ -82,79 +87,92 @@ SUPERSEDED: Final = 47
 PIECE: Final = 48
 ALLOWED: Final = 49
 PACE: Final = 50
-"""Answers ``LOAD``: the milliseconds until the next report."""
+"""The response to ``LOAD``. The body is the number of milliseconds until the next report is due."""
 WEIGHTS: Final = 51
 WHICH: Final = 52
-"""Asks a watch to tell of its next pick."""
+"""Asks a watching client to report the next instance that it picks."""
 
 REQUEST_BYTES_MAX: Final = 1 << 20
-"""The largest frame that a node accepts from a client."""
+"""The largest frame that a node accepts from a client. It bounds the buffer per connection."""
 RESPONSE_BYTES_MAX: Final = 64 << 20
-"""The largest frame that a client accepts from a node."""
+"""The largest frame that a client accepts. It must hold all instances of a large service."""
 RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
+"""The maximum number of records per snapshot frame, so that no frame takes long to decode."""
 CHECKS_PER_RESPONSE_MAX: Final = 1_000
+"""The maximum number of checks in a ``Checked`` response. It bounds the size of the frame."""
 COMMANDS_PER_WRITE_MAX: Final = 4096
+"""The maximum number of commands per write. A write is applied without yielding to other work."""
 WATCHES_PER_CONNECTION_MAX: Final = 10_000
+"""The maximum number of watches per connection. It bounds the memory that one client can use."""
 SESSION_CHARS_MAX: Final = 64
+"""The maximum length of a session id. It fits a UUID and is stored with every instance."""
 CLIENT_CHARS_MAX: Final = 64
+"""The maximum length of a client id. It fits a UUID and is logged with every write."""
 DRAIN_MS_MAX: Final = 600_000
+"""The longest drain deadline. It bounds how long a node waits for unresponsive watchers."""
 PING_MS: Final = 1_000
-"""How often a client sends something to its node, at least."""
+"""The longest time between two frames from a client. An idle client sends a ping."""
 DEADLINE_MS: Final = 5_000
-"""A side that has heard nothing for this long gives up the connection."""
+"""How long either side waits for a frame before disconnecting. It tolerates several late pings."""
 
 Consistency = Literal["default", "linearizable"]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The first frame of a client.  The answer is ``Welcome``, or ``Fault`` and a close."""
+    """The first frame that a client sends.
+
+    The node responds with ``Welcome``, or sends ``Fault`` and closes the connection.
+    """
 
     version: int
     agent: str = ""
     """The name of the client program, shown by ``waypost status``."""
     client: str = ""
-    """A random id of the client process, the same on all its connections.  Together with the id of
-    a WRITE it identifies that write, so that a repeated write takes effect once."""
+    """A random id that a client process uses on all of its connections.
+
+    Together with the frame id of a WRITE, it identifies the write, so that a retried write is
+    applied only once.
+    """
     token: str = ""
-    """Proves for whom the connection is; empty if it is for nobody in particular."""
+    """The token that authenticates the connection, or "" for an anonymous client."""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The node's answer to ``Hello``."""
+    """The node's response to ``Hello``."""
 
     version: int
     node: str
     cluster: str
-    """Identifies the data set.  Cached revisions of another one mean nothing here."""
+    """The cluster id. Revisions cached from a different cluster are not comparable."""
     revision: Revision
     ping_ms: int
-    """How often each side sends something, at least."""
+    """The longest time that either side may go without sending a frame."""
     deadline_ms: int
-    """A side that has heard nothing for this long closes the connection."""
+    """How long either side waits for a frame before it closes the connection."""
     members: tuple[str, ...] = ()
-    """The native addresses of all nodes of this registry; empty if there is only one node."""
+    """The native addresses of all nodes in the registry. Empty for a single-node registry."""
     leader: str = ""
-    """The name of the leader, as far as this node knows; empty if there is none."""
+    """The name of the last known leader, or "" if there is none."""
     token_left_ms: int = 0
-    """How long the token of this connection still works; 0 if it does not end."""
+    """The time until the connection's token expires, or 0 if it never expires."""
     sites: tuple[str, ...] = ()
-    """The names of this site and of those that the node watches; empty if it watches none."""
+    """The names of this site and all watched sites. Empty if the node watches no other site."""
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Open a session on this connection, or move it here.  The answer is ``Attached``."""
+    """A request to open a session, or move it to this connection. The response is ``Attached``."""
 
     session: str
     ttl_ms: int
-    """The lease: how long the session may be silent."""
+    """The lease, which is how long the session survives without any frame from the client."""
     grace_ms: int
-    """The grace period: how long the session outlives a connection that was lost."""
+    """The grace period, which is how long the session survives after its connection is lost."""
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a write or a detach: one outcome for each command, in order.
+    """The response to a write or a detach, with one outcome per command in request order.
 
-    An outcome is the number that the command yields, or why it was refused.
+    Each outcome is either the command's result or the reason for its refusal.
     """
 
     revision: Revision
@@ -162,7 +180,7 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An instance that a session keeps registered or, in SUPERSEDED, one that it has lost."""
+    """An instance that a session holds. In a SUPERSEDED frame, an instance that it has lost."""
 
     service: ServiceName
     id: InstanceId
@@ -170,39 +188,39 @@ class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to an attach: ``Outcomes``, and the instances of the session."""
+    """The response to an attach. It extends ``Outcomes`` with the session's instances."""
 
     revision: Revision
     outcomes: list[Outcome]
     holds: list[Holding] | None = None
-    """As of ``revision`` or later; None if the node does not say."""
+    """The session's instances as of ``revision`` or later, or None if the node omits them."""
 
 
 class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask for the instances of a service.  The answer is ``Resolved``."""
+    """A request for the instances of a service. The response is ``Resolved``."""
 
     service: ServiceName
     query: Query = PLAIN_QUERY
     consistency: Consistency = "default"
     max_stale_ms: int = -1
-    """Refuse with ``too-stale`` rather than answer from older data; -1 sets no limit."""
+    """The maximum age of the data, or -1 for no limit. Older data causes a ``too-stale`` error."""
     min_revision: Revision = 0
-    """The latest revision that this client has seen: the answer must not be older."""
+    """The latest revision that the client has seen. The response must be at least this recent."""
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to ``Resolve``, and how fresh it is."""
+    """The response to ``Resolve``, including the revision and age of the data."""
 
     revision: Revision
     age_ms: int
     source: Source
     known: bool
-    """False if the service has no registered instance at all."""
+    """False if the service has no registered instances, regardless of the query."""
     records: list[Record]
 
 
 class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to ``LIST``: every service, by name."""
+    """The response to ``LIST``, with all services sorted by name."""
 
     revision: Revision
     age_ms: int
@@ -211,136 +229,143 @@ class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Checked(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to ``CHECKS``: the checks of a service's instances and of their nodes."""
+    """The response to ``CHECKS``, with the checks of a service's instances and their nodes."""
 
     revision: Revision
     checks: list[CheckState]
-    """The worst first, at most ``CHECKS_PER_RESPONSE_MAX``."""
+    """Up to ``CHECKS_PER_RESPONSE_MAX`` checks, least healthy first."""
     count: int
-    """How many checks there are in all."""
+    """The total number of checks, including any that were omitted."""
 
 
 class ServiceSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A service in a few numbers."""
+    """The instance counts and latest revision of a service."""
 
     service: ServiceName
     instances: int
     pickable: int
     revision: Revision
-    """The revision of its latest change."""
+    """The revision at which the service last changed."""
     name: str = ""
-    """The name that its oldest instance was registered with, if it differs from ``service``."""
+    """The service name as spelled by the oldest instance, if it differs from ``service``."""
     since_ms: int = 0
-    """Cluster time, in milliseconds, since which no instance has changed its health."""
+    """The cluster time of the most recent health change among the instances."""
 
     @property
     def shown_service(self) -> str:
-        """The service's name as it was registered."""
+        """The service name, spelled as it was registered."""
         return self.name or self.service
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask for the changes of a service or, with an empty name, of all services.
+    """A request to stream the changes of one service, or of all services if the name is empty.
 
-    With ``since`` at 0, a ``Snapshot`` comes first.  Otherwise the changes after that revision come
-    first, or a ``Snapshot`` if the registry no longer has them all.
+    If ``since`` is 0, the stream starts with a ``Snapshot``. Otherwise it starts with the changes
+    after that revision, or with a ``Snapshot`` if some of them are no longer in the history.
     """
 
     service: ServiceName
     since: Revision = 0
     weights: bool = False
-    """Whether to send ``WEIGHTS``, too."""
+    """Whether the node should also send ``WEIGHTS`` frames."""
     consumer: str = ""
-    """What the program is called, if it watches in order to call.  It is then sent ``WHICH``."""
+    """The program's name if it calls the watched service. Such a watch receives ``WHICH`` frames.
+    """
     partial: bool = False
-    """Whether a watch of all services leaves out those that it may not see, instead of failing."""
+    """If True, a watch of all services skips forbidden services instead of failing."""
     holds_other_sites: bool = False
-    """Whether the client holds instances of other sites, of which ``since`` says nothing."""
+    """Whether the client has cached instances of other sites, which ``since`` does not cover."""
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask what people want to know.  The answer is a ``PIECE`` of JSON."""
+    """A request for diagnostic data. The response is a ``PIECE`` frame that contains JSON."""
 
     what: Literal["history", "at", "overview", "services"]
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
-    """Unix time: since when for ``history``, and the moment for ``at``."""
+    """The start time for ``history`` or the point in time for ``at``, as Unix time."""
     before: Revision = 0
     limit: int = 20
     site: str = ""
-    """Whose ``services``."""
+    """The site whose services are listed by a ``services`` request."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All instances that are watched, as of one revision.  It replaces what the client knew."""
+    """All watched instances at one revision. A snapshot replaces the client's cached state."""
 
     revision: Revision
     records: list[Record]
     more: bool = False
-    """Whether more parts of this snapshot follow; only all parts together are complete."""
+    """True if more frames follow. The snapshot is complete only after the last frame."""
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The changes up to and including this revision, in order."""
+    """The changes up to and including ``revision``, in order."""
 
     revision: Revision
     changes: list[Change]
 
 
 class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Take an instance out of new calls; answered once every watcher has confirmed that."""
+    """A request to stop routing new calls to an instance.
+
+    The node responds when every watcher has confirmed the change, or at the deadline.
+    """
 
     service: ServiceName
     id: InstanceId
     deadline_ms: int = 10_000
     incarnation: int = 0
-    """Drain only this incarnation; 0 means any."""
+    """The incarnation to drain, or 0 for any incarnation."""
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a drain: with 0 ``unseen``, no watching client picks the instance any more."""
+    """The response to ``Drain``. If ``unseen`` is 0, no watcher picks the instance anymore."""
 
     revision: Revision
     watchers: int
     unseen: int
-    """Watchers that had not confirmed by the deadline."""
+    """The number of watchers that did not confirm before the deadline."""
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask the node to try a connection to the advertised address of an instance."""
+    """A request for the node to test a connection to an instance's advertised address."""
 
     service: ServiceName
     id: InstanceId
 
 
 class Verified(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Whether the node could reach the address and, if not, what to do."""
+    """The response to ``Verify``. If the address is unreachable, ``why`` suggests a fix."""
 
     reachable: bool
     why: str
     seen_as: str
-    """The address of the client's connection, as the node sees it."""
+    """The client's address as seen by the node."""
 
 
 class SiteStatus(msgspec.Struct, frozen=True, gc=False):
-    """Another site, as one node knows it."""
+    """The state of one node's link to another site."""
 
     site: str
     address: str
     up: bool
-    """Whether the link works.  If not, ``unready_reason`` says why, and the last known state is served."""
+    """Whether the link is up.
+
+    While it is down, the last known state is served and ``unready_reason`` gives the cause.
+    """
     revision: Revision
-    """In that site's own log."""
+    """The revision of the local copy, which refers to the remote site's log."""
     age_ms: int | None
-    """How old the copy may be; None if the site has not been reached since this node started."""
+    """The maximum age of the local copy, or None if the site was not reached since startup."""
     services: int
     instances: int
     unready_reason: str = msgspec.field(name="trouble")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The state of a node: the answer to ``STATUS``, and the body of ``/api/v1/status``."""
+    """The status of a node, returned by ``STATUS`` and by ``/api/v1/status``."""
 
     node: str
     version: str
@@ -361,26 +386,26 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     members: list[str]
     data_dir: str = ""
     released: bool = True
-    """Whether a majority of the members has everything from before their epoch."""
+    """Whether a quorum of members has stored all entries from earlier epochs."""
     age_ms: int = 0
-    """How much older than the leader's state this node's state may be."""
+    """An upper bound on how far this node's state lags behind the leader's."""
     unready_reason: str = msgspec.field(default="", name="trouble")
-    """Why the node takes no writes now, as a sentence; empty while it does."""
+    """A sentence that explains why the node rejects writes, or "" if it accepts them."""
     warnings: list[str] = []
-    """What somebody should do soon, such as replacing a certificate that ends."""
+    """Problems that need an operator's attention soon, such as an expiring certificate."""
     mode: AuthMode = "open"
     wall_ms: int = 0
-    """The node's clock, in Unix time."""
+    """The node's wall clock, as Unix time."""
     https_port: int = 0
     http_port: int = 0
     has_users_certificate: bool = False
-    """Whether HTTPS shows the certificate of ``--tls-cert``."""
+    """Whether HTTPS uses the certificate from ``--tls-cert``."""
     without_token: list[str] = []
-    """What clients without a token may do in an enforced registry."""
+    """Descriptions of the permissions that clients without a token have in enforced mode."""
     build: str = ""
-    """``compiled`` if the node uses the compiled part, and ``python`` if it does not."""
+    """``compiled`` if the node uses the C extension, and ``python`` otherwise."""
     site: str = ""
-    """The name of this site, if it watches others."""
+    """The name of the local site. It is set only if the node watches other sites."""
     sites: list[SiteStatus] = []
 
 
@@ -388,54 +413,57 @@ ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "sw
 
 
 class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask about the members or change them.  ``ClusterState`` answers once the change is done."""
+    """A request to inspect or change the cluster membership.
+
+    The node responds with ``ClusterState`` after the change has completed.
+    """
 
     operation: ClusterOperation
     name: str = ""
-    """The node to add, remove or replace, or the one that shall lead."""
+    """The node to add, remove or replace, or to transfer leadership to."""
     other: str = ""
-    """The node that replaces it."""
+    """The replacement node for a ``replace`` operation."""
     engine: str = ""
     """The engine to switch to."""
     settings: dict[str, str] = {}
-    """Settings of that engine."""
+    """The settings for the new engine."""
 
 
 class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One node of the cluster, as seen by the node that answers."""
+    """A cluster node, as seen by the responding node."""
 
     name: str
     nid: int
-    """The node id, which was drawn at random with the data directory."""
+    """The node id, which is generated randomly when the data directory is created."""
     address: str
     role: str
-    """``leader``, ``follower``, ``learner``, or ``away`` if it does not answer."""
+    """``leader``, ``follower``, ``learner``, or ``away`` if the node is not responding."""
     votes: bool
     held: int
-    """The log index up to which it is known to have the log; only a leader knows it of others."""
+    """The last log index that the node is known to store. Only a leader tracks this for peers."""
     last_contact_ms: int
-    """How long ago the answering node last heard from it; 0 for itself, -1 for never."""
+    """The time since the last contact. It is 0 for the responding node and -1 if there was none."""
     admitted_by: str = ""
-    """``secret`` or ``invite``; empty in a cluster whose nodes prove nothing."""
+    """``secret`` or ``invite``. Empty if the cluster does not authenticate its nodes."""
 
 
 class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The members and their progress: the answer to ``ClusterRequest``."""
+    """The response to ``ClusterRequest``, with the members and their replication progress."""
 
     node: str
-    """The node that answers."""
+    """The name of the responding node."""
     cluster: str
     engine: str
     epoch: int
     released: bool
     leader: str
-    """The name of the leader; empty if none is known."""
+    """The name of the leader, or "" if no leader is known."""
     last: int
     """The index of the last log entry."""
     commit: int
     members: list[MemberView]
     unready_reason: str = ""
-    """Why the answering node takes no writes now, as a sentence; empty while it does."""
+    """A sentence that explains why the responding node rejects writes, or "" if it accepts them."""
 
 
 AccessOperation = Literal[
@@ -450,64 +478,74 @@ AccessOperation = Literal[
     "rotate-secret",
     "finish-rotation",
 ]
-"""``open`` goes back one step: from enforced to mixed, and from there to open."""
+"""The access control operations. ``open`` steps from enforced to mixed, or from mixed to open."""
 
 
 class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Ask who may do what, or change it.  ``AccessState`` answers, as it is after the change."""
+    """A request to inspect or change access control.
+
+    The node responds with the ``AccessState`` after the change.
+    """
 
     operation: AccessOperation
     name: str = ""
-    """The identity; with ``list``, an empty name stands for all."""
+    """The identity name. For ``list``, an empty name selects all identities."""
     grants: Grants = Grants()
     sha256: bytes = b""
-    """The hash of a new token.  The token itself stays with whoever drew it."""
+    """The hash of a new token. The token itself never leaves the client that generated it."""
     ms: int = 0
-    """With ``allow``, how long the token lives, or 0 for ever; with ``rotate``, the older ones."""
+    """A token lifetime in milliseconds.
+
+    For ``allow``, it applies to the new token, and 0 means no expiry. For ``rotate``, it is the
+    remaining lifetime of the older tokens.
+    """
     replaces: bool = False
-    """Whether ``allow`` may change an identity that exists."""
+    """Whether ``allow`` may overwrite an existing identity."""
     anyway: bool = False
-    """Whether ``secure`` and ``enforce`` may lock clients out."""
+    """Whether ``secure`` and ``enforce`` should proceed even if they would lock clients out."""
     secret: str = ""
-    """With ``rotate-secret``, the new one; if it is empty, the node draws one."""
+    """The new secret for ``rotate-secret``. If empty, the node generates one."""
     without: tuple[str, ...] = ()
-    """With ``rotate-secret``, the members that shall not get it."""
+    """The members that must not receive the new secret from ``rotate-secret``."""
     learners: tuple[str, ...] = ()
-    """With ``rotate-secret``, the learners that shall.  Any holder of the old secret can be one."""
+    """The learners that should receive the new secret from ``rotate-secret``.
+
+    They must be listed explicitly, because any holder of the old secret can join as a learner.
+    """
     sends_secret: bool = True
-    """Whether ``secure`` may send the secret in clear to nodes that do not have it."""
+    """Whether ``secure`` may send the secret in plaintext to nodes that do not have it."""
 
 
 class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An identity, without what proves it."""
+    """A summary of an identity that omits its credentials."""
 
     name: str
     grants: Grants
     tokens: int
     ends_in_ms: int
-    """How long its last token will do; -1 for ever."""
+    """The time until the identity's last token expires, or -1 if it never expires."""
     instances: int
-    """How many instances belong to it."""
+    """The number of instances that the identity owns."""
 
 
 class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who may do what: the answer to ``AccessRequest``."""
+    """The response to ``AccessRequest``, with the identities and their grants."""
 
     is_enforced: bool
     identities: list[IdentityView]
     outcome: int = 0
-    """With ``allow``, 1 if anything changed; with ``revoke``, how many instances were removed."""
+    """For ``allow``, 1 if anything changed. For ``revoke``, the number of instances removed."""
     fingerprint: str = ""
-    """The registry's, for connection strings; empty if its nodes have no secret to prove it by."""
+    """The registry fingerprint for connection strings, or "" if the cluster has no secret."""
     mode: AuthMode = "open"
     sent_to: list[str] = []
-    """The nodes to which this request has sent the cluster's secret."""
+    """The nodes that received the cluster secret as a result of this request."""
     addresses: tuple[str, ...] = ()
-    """Where other machines reach the nodes."""
+    """The addresses at which other machines can reach the nodes."""
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a request failed: the code of an error in ``waypost.errors``, and its message."""
+    """An error response, with an error code from ``waypost.errors`` and a message."""
 
     code: str
     message: str
@@ -516,14 +554,14 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def resolved_head(revision: Revision, age_ms: int, source: Source) -> bytes:
-    """The first fields of an encoded ``Resolved``."""
+    """Encode the array header and the first three fields of a ``Resolved`` message."""
     return b"\x95" + encode(revision) + encode(age_ms) + encode(source)
 
 
 def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
-    """The fields of a struct, without the last ones if they say nothing.
+    """Return the fields of a struct, omitting the trailing token and site fields if they are empty.
 
-    Those came with tokens and sites, and clients from before them may count the fields.
+    These fields were added later, and older clients may check the number of fields.
     """
     fields = msgspec.structs.astuple(value)
     if isinstance(value, Welcome) and not value.sites:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tests.server.catalog.feed import Feed, instance
 
 from waypost._protocol.commands import Register
-from waypost._server.catalog.history import BYTES_MAX, Author, EntryChanges, History, _opened
+from waypost._server.catalog.history import BYTES_MAX, Author, EntryChanges, History, _decompress
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost.errors import CorruptData
@@ -93,10 +93,10 @@ def test_a_question_about_a_quiet_service_opens_only_its_own_block() -> None:
     history = History(changes_max=2_000)
     for revision in range(1, 1_001):
         add(history, change(revision, "quiet" if revision == 5 else "busy"))
-    _opened.cache_clear()
+    _decompress.cache_clear()
 
     assert revisions(history.since("quiet", 0)) == [5]
-    assert (len(history.blocks), _opened.cache_info().misses) == (250, 1)
+    assert (len(history.blocks), _decompress.cache_info().misses) == (250, 1)
 
 
 def test_large_instances_are_forgotten_sooner() -> None:

@@ -1,6 +1,7 @@
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import msgspec
@@ -15,6 +16,7 @@ from waypost._protocol.commands import (
     Expire,
     LogBatch,
     Origin,
+    Outcome,
     PutCheck,
     PutNode,
     Refused,
@@ -24,6 +26,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry
 from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.eviction import Bucket
 from waypost._server.catalog.snapshot_format import CHUNK_BYTES, digest, dump, load
 from waypost._server.catalog.state import Catalog
@@ -412,19 +415,36 @@ def test_a_snapshot_that_an_older_build_wrote_still_loads() -> None:
     assert digest(load(dump(loaded))) == digest(loaded)
 
 
-def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> None:
-    """Commit b91fbe0 said so of all 160; they reach every command, and most refusals.
+def without_refusal_messages(catalog: Catalog) -> Catalog:
+    """Return a copy in which the cached refusals have a code but no message."""
 
-    The last field of a check, ``registered_from``, came later and is empty here.
+    def strip(value: Any) -> Any:
+        return Refused(value.code, "") if isinstance(value, Refused) else value
+
+    stripped = load(dump(catalog))
+    stripped.origins = Origins()
+    for client, window in catalog.origins.windows():
+        stripped.origins.restore_window(client, list(map(strip, window)))
+    for (client, seq), (_, packed) in catalog.origins.bulk():
+        outcomes = msgspec.msgpack.decode(packed, type=list[Outcome])
+        stripped.origins.restore_bulk(client, seq, list(map(strip, outcomes)))
+    return stripped
+
+
+def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> None:
+    """The 160 entries date from commit b91fbe0. They cover every command and most refusals.
+
+    The wording of a refusal may change between releases, so only its code is compared. The last
+    field of a check, ``registered_from``, was added later and is empty here.
     """
     entries = msgspec.msgpack.decode((DATA / "entries.bin").read_bytes(), type=list[LogBatch])
     catalog, found = Catalog(), blake2b(digest_size=16)
 
     for index, batch in enumerate(entries, 1):
         apply_entry(catalog, index, batch)
-        found.update(digest(catalog))
+        found.update(digest(without_refusal_messages(catalog)))
 
-    assert found.hexdigest() == "e24e9faf44ed93cc274545d4dd2c6546"
+    assert found.hexdigest() == "9c862a27a49125345ad0eb33a9297946"
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,9 @@
-"""What an MCP server or an agent says about itself, and the health check that follows from it.
+"""Store and parse the descriptions of MCP servers and A2A agents, and derive their health checks.
 
-A description is JSON: a ``server.json``, or an agent card.  It is kept in the instance's metadata,
-cut to the length of a value: ``mcp-0``, ``mcp-1`` and so on.  So every door and every older node
-can carry it.  An MCP server without one gives only its path, as the pair ``mcp=/path``.  Pure.
+A description is a JSON document, either a ``server.json`` or an agent card. It is split into chunks
+that fit in a metadata value and stored under the keys ``mcp-0``, ``mcp-1`` and so on, so that every
+API and every older node can carry it. An MCP server without a description declares only its path,
+with the metadata pair ``mcp=/path``. This module performs no I/O.
 
 Listings combine the paths in the description with the instance's address. A provider behind a proxy
 or load balancer replaces that address with the metadata key ``public_base_url``.
@@ -28,7 +29,7 @@ Description = Mapping[str, Any]
 AgentProtocol = Literal["mcp", "a2a"]
 PROTOCOLS: Final[tuple[AgentProtocol, ...]] = ("mcp", "a2a")
 FIRST_KEYS: Final = frozenset(("mcp", "mcp-0", "a2a-0"))
-"""An instance without any of these in its metadata has no description."""
+"""The metadata keys that mark an instance as an MCP server or an A2A agent."""
 HTTP_BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
 """The A2A protocol bindings that are checked and listed."""
 _BASE_URL: Final = re.compile(
@@ -36,15 +37,18 @@ _BASE_URL: Final = re.compile(
     re.ASCII,
 )
 _CHUNK_CHARS: Final = 512
+"""The chunk size, which is the maximum length of a metadata value."""
 DESCRIPTION_CHARS_MAX: Final = 48 * _CHUNK_CHARS
+"""The maximum description length. It leaves 16 of the 64 metadata pairs for other uses."""
 _DEPTH_MAX: Final = 32
+"""The maximum JSON nesting depth. It keeps encoders and decoders far from the recursion limit."""
 _CHUNK_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
 _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.-]*", re.ASCII)
 VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
 
 
 class _Remote(msgspec.Struct, frozen=True, rename="camel"):
-    """A remote of a server, or an interface of an agent."""
+    """An endpoint, which MCP calls a remote and A2A calls an interface."""
 
     url: str
     type: str = ""
@@ -63,16 +67,17 @@ class _Skill(msgspec.Struct, frozen=True):
 
 
 class Described(msgspec.Struct, frozen=True, rename="camel"):
-    """What is read here of a ``server.json`` or an agent card.
+    """The fields of a ``server.json`` or an agent card that Waypost parses.
 
-    Some fields are only checked: clients reject a whole list for one entry with a wrong type.
+    Some fields are only validated, because clients reject an entire listing if one entry has a
+    value of the wrong type.
     """
 
     name: str
     description: str
     version: str
     representative_queries: list[str] = []
-    # Of a server
+    # MCP server fields
     schema: str = msgspec.field(name="$schema", default="")
     title: str = ""
     website_url: str = ""
@@ -81,23 +86,27 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
     meta: server_json.Extensions | None = msgspec.field(name="_meta", default=None)
     packages: list[server_json.Package] = []
     remotes: list[_Remote] = []
-    # Of an agent
+    # A2A agent fields
     skills: list[_Skill] = []
     supported_interfaces: list[_Remote] = []
-    # Of an agent of A2A 0.3
+    # Agent fields from A2A 0.3
     url: str = ""
     preferred_transport: str = "JSONRPC"
 
     @property
     def interfaces(self) -> list[_Remote]:
-        """An agent's interfaces over HTTP, the preferred one first."""
+        """The agent's HTTP interfaces, in order of preference."""
         older = [_Remote(self.url, "", self.preferred_transport, "0.3")] if self.url else []
         given = self.supported_interfaces or older
         return [each for each in given if each.protocol_binding in HTTP_BINDINGS]
 
 
 def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
-    """Return the metadata for ``mcp=`` and ``a2a=``, or raise ``Invalid``."""
+    """Encode the ``mcp=`` and ``a2a=`` registration arguments as instance metadata.
+
+    Raises:
+        Invalid: A description is malformed or too long.
+    """
     meta: dict[str, str] = {}
     if mcp is None and a2a is None:
         return meta
@@ -115,12 +124,12 @@ def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
 
 
 def chunks_in(meta: Mapping[str, str]) -> dict[str, str]:
-    """The pairs that hold descriptions."""
+    """Return the metadata pairs that contain description chunks."""
     return {key: value for key, value in meta.items() if _CHUNK_KEY.fullmatch(key)}
 
 
 def text_of(instance: Instance, protocol: AgentProtocol) -> str:
-    """The description of an instance as JSON; empty if it has none."""
+    """Return an instance's description as JSON text, or "" if it has none."""
     return "".join(takewhile(bool, (instance.meta.get(f"{protocol}-{n}", "") for n in count())))
 
 
@@ -139,13 +148,16 @@ def description_of(instance: Instance, kind: AgentProtocol) -> dict[str, Any] | 
 
 
 def mcp_path_of(instance: Instance) -> str:
-    """The path in the pair ``mcp=/path``; empty if there is none."""
+    """Return the path from the metadata pair ``mcp=/path``, or "" if there is none."""
     path = instance.meta.get("mcp", "")
     return path if path.startswith("/") and not path.startswith("//") else ""
 
 
 def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
-    """Where a server answers.  Only the path and the query count: the address is the instance's."""
+    """Return the URL of an MCP server's endpoint.
+
+    Use only its path and query. The host and port come from the instance.
+    """
     urls = (each.url for each in described.remotes if each.type == "streamable-http")
     return urlsplit(next(urls, mcp_path_of(instance) or "/mcp"))
 
@@ -175,13 +187,17 @@ def public_base_url_of(instance: Instance) -> str:
     return url.rstrip("/")
 
 
-@lru_cache(256)  # replicas have the same
+@lru_cache(256)  # The replicas of a service share the same description.
 def read_description(protocol: AgentProtocol, text: str) -> Described:
-    """Parse a description, or raise ``Invalid``."""
+    """Parse and validate a description.
+
+    Raises:
+        Invalid: The description is malformed or too long.
+    """
     if len(text) > DESCRIPTION_CHARS_MAX:
         raise Invalid(
-            f"{protocol}: {len(text)} characters as JSON, at most {DESCRIPTION_CHARS_MAX}: leave "
-            "out examples, and give icons by their URLs",
+            f"The {protocol} description has {len(text)} characters as JSON, but the limit is "
+            f"{DESCRIPTION_CHARS_MAX}. Remove examples, and refer to icons by URL.",
             field=protocol,
         )
     try:
@@ -194,13 +210,14 @@ def read_description(protocol: AgentProtocol, text: str) -> Described:
         raise _unreadable(protocol, error) from None
     if protocol == "mcp" and not _SERVER_NAME.fullmatch(read.name):
         raise Invalid(
-            f"mcp: {read.name[:80]!r} is no name of a server: write it as 'com.example/tools', "
-            "with at most 200 characters",
+            f"{read.name[:80]!r} is not a valid MCP server name. Use the form "
+            "'com.example/tools', with at most 200 characters.",
             field="mcp",
         )
     if protocol == "mcp" and not VERSION.fullmatch(read.version):
         raise Invalid(
-            f"mcp: {read.version[:80]!r} is no version: give an exact one, such as '1.0.0'",
+            f"{read.version[:80]!r} is not a valid MCP server version. Use an exact version, such "
+            "as '1.0.0'.",
             field="mcp",
         )
     return read
@@ -208,7 +225,7 @@ def read_description(protocol: AgentProtocol, text: str) -> Described:
 
 def _check_depth(value: object, left: int) -> None:
     if not left:
-        raise ValueError(f"it is nested more than {_DEPTH_MAX} levels deep")
+        raise ValueError(f"The JSON is nested more than {_DEPTH_MAX} levels deep")
     if isinstance(value, dict):
         value = list(cast("Description", value).values())
     for each in cast("list[object]", value) if isinstance(value, list) else ():
@@ -217,24 +234,32 @@ def _check_depth(value: object, left: int) -> None:
 
 def _unreadable(protocol: AgentProtocol, error: Exception) -> Invalid:
     what = "a server.json" if protocol == "mcp" else "an agent card"
-    return Invalid(f"{protocol}: {error}: give the fields of {what}", field=protocol)
+    return Invalid(
+        f"The {protocol} description is invalid: {error}. Pass the fields of {what}.",
+        field=protocol,
+    )
 
 
 def with_protocol_checks(
     instance: Instance, checks: tuple[Check, ...] | None
 ) -> tuple[Check, ...] | None:
-    """Add a call of each protocol that an instance is described with, unless one is there.
+    """Add a health check for each agent protocol that the instance declares.
 
-    An empty tuple asks for no checks at all, and stays empty.  Raises ``Invalid``.
+    A protocol that already has a check is skipped. An empty tuple disables all checks and is
+    returned unchanged.
+
+    Raises:
+        Invalid: The metadata or one of the resulting checks is invalid.
     """
     if checks == () or FIRST_KEYS.isdisjoint(instance.meta):
         return checks
-    public_base_url_of(instance)  # reject an invalid value at registration
-    # The certificate is for the service's name, and the check calls an address and has no secret.
+    public_base_url_of(instance)  # Reject an invalid value at registration.
+    # Skip TLS verification, because the certificate is issued for the service name while the check
+    # connects to an address. The check sends no secrets.
     tls = instance.meta.get("scheme") == "https"
     origin = origin_of_instance(instance)
     given = {name for each in checks or () for name in (each.id, protocol_of(each))}
-    for call in (_call_of_server(instance), _call_of_agent(instance)):
+    for call in (_mcp_check(instance), _a2a_check(instance)):
         if call is not None and call.id not in given:
             target = f"{origin}/{call.target.removeprefix('/')}"
             check = msgspec.structs.replace(call, kind="http", target=target, tls_skip_verify=tls)
@@ -243,7 +268,7 @@ def with_protocol_checks(
     return checks
 
 
-def _call_of_server(instance: Instance) -> Check | None:
+def _mcp_check(instance: Instance) -> Check | None:
     path = mcp_path_of(instance)
     if text := text_of(instance, "mcp"):
         url = mcp_url_of(instance, read_description("mcp", text))
@@ -252,8 +277,11 @@ def _call_of_server(instance: Instance) -> Check | None:
     return Check("mcp", target=path, method="POST", headers=headers, body=body) if path else None
 
 
-def _call_of_agent(instance: Instance) -> Check | None:
-    """Ask for a task that does not exist, which reaches the agent's store and starts nothing."""
+def _a2a_check(instance: Instance) -> Check | None:
+    """Build a check that requests a nonexistent task.
+
+    The request exercises the agent's task store without starting any work.
+    """
     if not (text := text_of(instance, "a2a")):
         return None
     interfaces = read_description("a2a", text).interfaces

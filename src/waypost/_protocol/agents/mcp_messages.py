@@ -1,4 +1,4 @@
-"""The little of MCP's JSON-RPC that a balancer reads and writes.  Pure.
+"""The subset of MCP's JSON-RPC messages that a load balancer needs to parse and send.
 
 Source: https://modelcontextprotocol.io/specification/2026-07-28
 """
@@ -11,20 +11,21 @@ from typing import Any, Final
 import msgspec
 
 SESSION_HEADER: Final = "mcp-session-id"
-SESSION_GONE: Final = "Session not found: its replica is gone; connect again"
+SESSION_GONE: Final = "Session not found. Its replica is no longer available, so connect again."
 READS: Final = re.compile(
     r"(tools|prompts|resources|resources/templates|tasks)/(list|read|get)|server/discover"
     r"|completion/complete|initialize|ping|notifications/initialized"
 )
-"""The methods that may be repeated at another replica."""
+"""Matches the methods that are safe to retry on another replica."""
 EVENT: Final = re.compile(rb"^data: ?(\{.*)\n", re.MULTILINE)
-"""A message in an event stream."""
+"""Matches a JSON-RPC message in a server-sent event stream."""
 _VERSION: Final = "2026-07-28"
 _PAGES_MAX: Final = 20
+"""The maximum number of tool list pages to fetch, in case a server returns cursors forever."""
 
 
 def call(method: str, params: Mapping[str, object]) -> str:
-    """Encode a request."""
+    """Encode a JSON-RPC request."""
     message = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
     return msgspec.json.encode(message).decode()
 
@@ -58,7 +59,7 @@ class _ToolPage(msgspec.Struct, rename="camel"):
 
 
 class JsonRpc(msgspec.Struct):
-    """What is read here of a message."""
+    """The fields of a JSON-RPC message that Waypost uses."""
 
     id: int | str | None = None
     method: str = ""
@@ -66,12 +67,12 @@ class JsonRpc(msgspec.Struct):
     result: _ToolPage | None = None
 
     def failure(self, text: str) -> dict[str, object]:
-        """The error that answers it."""
+        """Build a JSON-RPC error response to this message."""
         return {"jsonrpc": "2.0", "id": self.id, "error": {"code": -32000, "message": text}}
 
 
 def message_in(body: bytes) -> JsonRpc:
-    """Read a message; an empty one stands for what is not understood."""
+    """Parse a JSON-RPC message. Return an empty message if the body cannot be parsed."""
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         return msgspec.json.decode(body, type=JsonRpc)
     return JsonRpc()
@@ -82,10 +83,16 @@ async def list_hints(
     headers: Mapping[str, str],
     post: Callable[[dict[str, str], bytes], Awaitable[bytes]],
 ) -> dict[str, str] | None:
-    """List the tools as the client that has sent this call; None if the server does not tell.
+    """Fetch the server's tool list and classify each tool by its annotations.
 
-    Returns for each tool the method of HTTP that its hints make it like: GET, PUT or POST.
-    ``post`` sends headers and a body, and returns the body of the answer.
+    Args:
+        message: The client's tool call. Its ``_meta`` parameter is reused for the list request.
+        headers: The client's headers, which are reused so that the server sees the same client.
+        post: A function that sends headers and a body, and returns the response body.
+
+    Returns:
+        A map from each tool name to the HTTP method with the same retry semantics (GET, PUT or
+        POST), or None if the server does not return a tool list.
     """
     of_call = ("content-length", "mcp-name", "mcp-param-")
     sent = {name: value for name, value in headers.items() if not name.startswith(of_call)}

@@ -1,7 +1,7 @@
-"""The parts of an MCP server's ``server.json`` that are passed on to clients as they came.
+"""Schemas for the parts of an MCP ``server.json`` that are forwarded to clients unchanged.
 
-They are only validated.  A typed client rejects a whole list for one entry that breaks the schema,
-so one careless registration would hide all other servers from it.
+These structs are used only for validation. A typed client rejects an entire listing if one entry
+violates the schema, so a single bad registration would otherwise hide all other servers.
 
 Source: ``server.schema.json`` of 2025-12-11, in github.com/modelcontextprotocol/registry.
 """
@@ -13,7 +13,7 @@ from msgspec import Meta
 
 
 class Input(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """A value that whoever installs the server has to give."""
+    """A value that the user must supply when installing the server."""
 
     description: str | None = None
     format: Literal["string", "number", "boolean", "filepath"] = "string"
@@ -27,7 +27,7 @@ class Input(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class NamedInput(Input, frozen=True):
-    """A header, or a variable of the environment."""
+    """An HTTP header or an environment variable."""
 
     name: str
 
@@ -42,7 +42,7 @@ class _PositionalArgument(Input, frozen=True, tag="positional"):
 
     def __post_init__(self) -> None:
         if self.value is None and self.value_hint is None:
-            raise ValueError("a positional argument needs `value` or `valueHint`")
+            raise ValueError("A positional argument requires `value` or `valueHint`")
 
 
 class _Transport(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class _Transport(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.type != "stdio" and not self.url:
-            raise ValueError(f"the transport {self.type} needs a `url`")
+            raise ValueError(f"The {self.type} transport requires a `url`")
 
 
 class Package(msgspec.Struct, frozen=True, rename="camel"):
@@ -75,9 +75,9 @@ class Repository(msgspec.Struct, frozen=True):
     subfolder: str | None = None
 
     def __post_init__(self) -> None:
-        # The official registry has entries with an empty object, so that is taken.
+        # Accept an empty object, because some entries in the official registry have one.
         if any(msgspec.structs.astuple(self)) and None in (self.url, self.source):
-            raise ValueError("a repository needs a `url`, and a `source` such as 'github'")
+            raise ValueError("A repository requires a `url` and a `source` such as 'github'")
 
 
 class Icon(msgspec.Struct, frozen=True, rename="camel"):
@@ -90,7 +90,7 @@ class Icon(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Extensions(msgspec.Struct, frozen=True):
-    """The field ``_meta``."""
+    """The contents of the ``_meta`` field."""
 
     of_publisher: dict[str, Any] | None = msgspec.field(
         name="io.modelcontextprotocol.registry/publisher-provided", default=None

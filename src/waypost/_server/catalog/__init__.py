@@ -1,4 +1,4 @@
-"""The catalog: the deterministic state machine that every node feeds the same log.
+"""The catalog, a deterministic state machine to which every node applies the same log.
 
 Each layer imports only the layers listed before it:
 
@@ -8,9 +8,14 @@ Each layer imports only the layers listed before it:
   ``leases``, ``identities``, ``trust``, ``draft``, ``events`` and ``transactions``
 - ``apply``: ``apply_entry``, which dispatches each command of a log entry to its handler
 
-They use ``rows`` (records as bytes), ``eviction`` (the eviction rate limit), ``deduplication``
-(repeated writes) and ``history`` (recent changes). ``snapshot_format`` encodes the whole catalog.
+These layers use ``rows`` (encoded records), ``eviction`` (the eviction rate limit),
+``deduplication`` (retried writes) and ``history`` (recent changes). ``snapshot_format`` encodes the
+whole catalog.
 
-Always true: the same entries give the same state, the same outcomes and the same bytes, in every
-process.  Nothing here reads a clock, draws a number, iterates a set or asks for a hash.
+Invariant: the same entries produce the same state, outcomes and snapshot bytes in every process.
+Code in this package must therefore never read a clock, generate random numbers, iterate over a set
+or call ``hash``.
+
+Strings that end up in a record's ``why`` field are replicated state and must not be reworded.
+Refusal messages are informational and may change between releases.
 """

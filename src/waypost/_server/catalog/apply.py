@@ -100,7 +100,7 @@ def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
         refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
         if refused is not None:
             return [refused] * len(commands)
-    if len(commands) == 1:  # as most have
+    if len(commands) == 1:  # Fast path for the common case.
         command = commands[0]
         return [COMMANDS[type(command)](catalog, command)]
     return [COMMANDS[type(command)](catalog, command) for command in commands]
@@ -109,7 +109,7 @@ def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
 def _run_for(
     catalog: Catalog, acts_for: ActFor, commands: list[Command], protocol: str
 ) -> list[Outcome]:
-    """Run a write if the identity that it is for has not changed since."""
+    """Apply a write on behalf of an identity, unless the identity has changed in the meantime."""
     refused, name = catalog.identities.change_of(acts_for), acts_for.name
     catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
     outcomes: list[Outcome] | None = None

@@ -1,7 +1,7 @@
-"""A table as it was at one moment, while it goes on changing.
+"""A copy-on-write view of a table at one point in time.
 
-Each of its values is copied when the reader gets there, or just before it changes, whichever comes
-first: so nobody ever waits for more than one value to be copied.
+Each value is copied when the reader reaches it or just before it is modified, whichever happens
+first. Neither the reader nor the writer ever has to wait for more than one value to be copied.
 """
 
 from collections.abc import Callable, Iterator
@@ -12,9 +12,10 @@ C = TypeVar("C")
 
 
 class Capture(Generic[K, C]):
-    """What a reader of a table sees.
+    """A point-in-time view of a table that can be iterated while the table changes.
 
-    Invariant: each value is untouched since the capture began, or its copy is kept, or it was read.
+    Invariant: each value is unmodified since the capture began, has a saved copy, or was already
+    read.
     """
 
     __slots__ = ("_copies", "_copy", "_keys", "_untouched")
@@ -26,13 +27,13 @@ class Capture(Generic[K, C]):
         self._copy = copy
 
     def keep(self, key: K) -> None:
-        """Copy a value as it is; call it before it changes."""
+        """Save a copy of the value for ``key``. Call this before modifying the value."""
         value = self._untouched.pop(key, None)
         if value is not None:
             self._copies[key] = self._copy(value)
 
     def __iter__(self) -> Iterator[C]:
-        """Go through the values as they were, once."""
+        """Yield the captured values. A capture can be iterated only once."""
         for key in self._keys:
             self.keep(key)
             yield self._copies.pop(key)

@@ -1,12 +1,13 @@
-"""Checks: what they found, and what the providers themselves declare.
+"""Apply health check commands, and combine check results with declared health.
 
-A record's health is the worst of both, so what was declared is kept here, for exactly those
-instances that a check counts for: one of their own, or one of their node.  An instance without
-checks is in no table, and a registry without checks pays a truth test.
+The health in a record is the worst of the declared health and the check results. The check table
+therefore stores the declared health separately, for exactly those instances that have a check of
+their own or on their node. Other instances are not in that table, so a registry without checks pays
+only for an emptiness test.
 
-Where a command on a check changes how an instance is, its record is put anew and its watchers are
-told.  A check that only says something else is no change of the instance: it moves the revision of
-the checks, and no watcher of instances hears of it.
+If a check command changes the health of an instance, the record is rewritten and its watchers are
+notified. If only the check output changes, the check revision advances, but the instance is
+unchanged and its watchers are not notified.
 """
 
 from collections.abc import Sequence
@@ -31,10 +32,11 @@ from waypost.errors import Invalid, UnknownCheck, UnknownInstance
 from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
 
 CHECKS_MAX: Final = 200_000
+"""The maximum number of checks in a registry. It bounds memory use and the probing workload."""
 WHY_CONNECTION_LOST: Final = "connection lost"
 
 
-# What the commands do
+# Command handlers
 
 
 def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
@@ -47,8 +49,9 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
     if before is None and (len(states) >= CHECKS_PER_OWNER_MAX or checks.count >= CHECKS_MAX):
         return Refused(
             Invalid.code,
-            f"check: {_shown(command)} has {len(states)} checks, at most {CHECKS_PER_OWNER_MAX}, "
-            f"and the registry {checks.count}, at most {CHECKS_MAX}: drop some first",
+            f"Cannot add a check. The {_describe_owner(command)} has {len(states)} checks (limit "
+            f"{CHECKS_PER_OWNER_MAX}), and the registry has {checks.count} (limit {CHECKS_MAX}). "
+            "Remove some checks first.",
         )
     if command.status:
         status, output = command.status, cut_output(command.output)
@@ -105,11 +108,14 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     return 0
 
 
-# What commands on instances and nodes do to checks
+# Effects of instance and node commands on checks
 
 
 def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
-    """Make these the checks of an instance: what was found stands if they look at the same."""
+    """Build the states for an instance's new set of checks.
+
+    An existing check keeps its result if its kind and target are unchanged.
+    """
     known = {state.check.id: state for state in catalog.checks.own(key)}
     now: dict[str, CheckState] = {}
     for check in checks:
@@ -125,16 +131,16 @@ def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) ->
 
 
 def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> None:
-    """Take what an instance declares, and its own checks."""
+    """Store an instance's declared health and checks, and update its record."""
     instance, key = record.instance, key_of(record)
     if checked.checks != catalog.checks.own(key):
         _changed(catalog, instance.service)
-    _show(catalog, record, *catalog.checks.put(key, instance.node, checked))
+    _update_record(catalog, record, *catalog.checks.put(key, instance.node, checked))
     end_without_checks(catalog, instance.node)
 
 
 def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
-    """Give a node these checks, which count for all instances on it."""
+    """Replace a node's checks, and update the records of all instances on the node."""
     checks = catalog.checks
     checks.put_of_node(node, states)
     checks.revision = catalog.revision
@@ -142,12 +148,12 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
         checked = checks.instances.get(key) or _declared(record)
-        _show(catalog, record, *checks.put(key, node, checked))
+        _update_record(catalog, record, *checks.put(key, node, checked))
     end_without_checks(catalog, node)
 
 
 def node_changed(catalog: Catalog, node: NodeName) -> None:
-    """The entry or a check of a node changed, and so what is told of the services on it."""
+    """Mark the services on a node as changed after the node's entry or checks changed."""
     for name in sorted({service for service, _ in catalog.nodes.each_on(node)}):
         catalog.checks.revisions[name] = catalog.revision
         catalog.applied.rechecked[name] = None
@@ -155,14 +161,14 @@ def node_changed(catalog: Catalog, node: NodeName) -> None:
 
 
 def instance_moved(catalog: Catalog, instance: Instance, left: NodeName) -> None:
-    """An instance is on another node than before, with its checks; empty names stand for none."""
+    """Update the index after an instance moved from the node ``left``. "" means no node."""
     catalog.nodes.moved((instance.service, instance.id), left, instance.node)
     if left:
         end_without_checks(catalog, left)
 
 
 def instance_gone(catalog: Catalog, instance: Instance) -> None:
-    """An instance went, and its checks with it."""
+    """Remove the checks and the index entry of an instance that was deregistered."""
     checks, key = catalog.checks, (instance.service, instance.id)
     if instance.node:
         catalog.nodes.moved(key, instance.node, "")
@@ -175,17 +181,18 @@ def instance_gone(catalog: Catalog, instance: Instance) -> None:
         checks.revisions.pop(instance.service, None)
 
 
-# What all of these are made of
+# Helpers
 
 
 def _owner(
     catalog: Catalog, command: PutCheck | DropCheck | ReportCheck
 ) -> Record | Refused | None:
-    """Find the instance whose check it is; None stands for a node."""
+    """Return the record of the instance that owns the check, or None for a node check."""
     if bool(command.service) == bool(command.node):
         return Refused(
             Invalid.code,
-            "check: it belongs to an instance (service and id) or to a node: name one of the two",
+            "A check must belong to either an instance (service and id) or a node. Specify "
+            "exactly one of them.",
         )
     if command.node:
         return None
@@ -196,8 +203,8 @@ def _owner(
     if record is None:
         return Refused(
             UnknownInstance.code,
-            f"id: {command.service!r} has no instance {command.id!r}: register it first, then its "
-            "checks",
+            f"The service {command.service!r} has no instance {command.id!r}. Register the "
+            "instance before its checks.",
         )
     return record
 
@@ -210,7 +217,7 @@ def _states(catalog: Catalog, node: NodeName, record: Record | None) -> States:
 def _set_state(
     catalog: Catalog, node: NodeName, record: Record | None, states: States, state: CheckState
 ) -> None:
-    """Put a check among others of its owner, in place of the one with its id."""
+    """Add a check to its owner's checks, replacing any check with the same id."""
     now = {each.check.id: each for each in states}
     now[state.check.id] = replace(state, revision=catalog.revision)
     _set_states(catalog, node, record, tuple(now[check_id] for check_id in sorted(now)))
@@ -224,9 +231,9 @@ def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states:
     set_checked(catalog, record, replace(checked, checks=states))
 
 
-def _show(catalog: Catalog, record: Record, health: Health, why: str) -> None:
-    """Put a record anew if its checks changed what it shows."""
-    if record.suspect and not why:  # then why it is suspect is what there is to say
+def _update_record(catalog: Catalog, record: Record, health: Health, why: str) -> None:
+    """Rewrite a record if its effective health or reason has changed."""
+    if record.suspect and not why:  # With no other reason, explain why it is suspect.
         why = record.why if health == record.health else WHY_CONNECTION_LOST
     if health == record.health and why == record.why:
         return
@@ -242,13 +249,13 @@ def _show(catalog: Catalog, record: Record, health: Health, why: str) -> None:
 
 
 def _changed(catalog: Catalog, name: ServiceName) -> None:
-    """A check of an instance of that service changed."""
+    """Record that a check of one of the service's instances has changed."""
     catalog.checks.revision = catalog.checks.revisions[name] = catalog.revision
     catalog.applied.rechecked[name] = None
 
 
 def _declared(record: Record) -> CheckedInstance:
-    """What an instance declares that had no checks so far: what it shows."""
+    """Return the declared health of an instance that has had no checks until now."""
     why = "" if record.why == WHY_CONNECTION_LOST else record.why
     return CheckedInstance(record.health, why, ())
 
@@ -257,7 +264,7 @@ def _key(command: PutCheck | ReportCheck, check_id: str) -> CheckKey:
     return command.service, command.id, command.node, check_id
 
 
-def _shown(command: PutCheck | DropCheck | ReportCheck) -> str:
+def _describe_owner(command: PutCheck | DropCheck | ReportCheck) -> str:
     if command.node:
         return f"node {command.node!r}"
     return f"instance {command.id!r} of {command.service!r}"
@@ -266,6 +273,6 @@ def _shown(command: PutCheck | DropCheck | ReportCheck) -> str:
 def _unknown_check(command: DropCheck | ReportCheck) -> Refused:
     return Refused(
         UnknownCheck.code,
-        f"check: {_shown(command)} has no check {command.check_id!r}: it is gone, or was never "
-        "put there",
+        f"The {_describe_owner(command)} has no check {command.check_id!r}. "
+        "The check was removed or never registered.",
     )

@@ -1,17 +1,20 @@
-"""Which writes were applied before, so that one that comes again is answered and changes nothing.
+"""Deduplicate retried writes, so that each write is applied at most once.
 
-A client that lost its connection does not know what became of its last writes, and repeats them,
-elsewhere, with the origin that they had: its own id, and a number that it gives to one write only.
-Of each client the last writes are kept, with their outcomes (RIFL, Lee et al., SOSP 2015; clients'
-sessions in Ongaro's thesis on Raft, 6.3).
+A client that loses its connection does not know whether its last writes were applied. It retries
+them, possibly on another node, with the same origin (the client id and a sequence number). The
+catalog keeps a *window* of each client's most recent writes and their outcomes, and responds to a
+duplicate with the saved outcome. See RIFL (Lee et al., SOSP 2015) and section 6.3 of Ongaro's Raft
+thesis.
 
-Bounded: the writes of a client, the clients, and the outcomes of writes with several commands.  Of
-a write that is older than all that are kept of its client nobody knows any more whether it was
-applied, and it is refused rather than applied twice.  A client of which nothing is kept is new.
+The window size, the number of clients and the saved outcomes of multi-command writes are all
+bounded. A write that is older than its client's window may or may not have been applied, so it is
+refused. A client without a window is treated as new.
 
-Invariants: the windows stand in the order in which their clients last wrote anything new.  The
-writes of a window, one at least, stand in order of their numbers, and are the highest of all that
-its client ever had applied.  Repeats change nothing, not even the order.
+Invariants:
+
+- Windows are ordered by the time of each client's last new write.
+- A window is never empty. It holds the client's highest applied sequence numbers, in order.
+- A duplicate changes nothing, including the order of the windows.
 """
 
 from collections import deque
@@ -27,62 +30,73 @@ from waypost.errors import TooOld
 from waypost.model import Revision
 
 CLIENTS_MAX: Final = 65_536
+"""The maximum number of client windows. It bounds memory use and the size of snapshots."""
 BULK_MAX: Final = 1 << 20
-"""Outcomes of all writes with several commands, and ``_BULK_WRITE`` more for each such write."""
+"""The maximum total number of saved outcomes of multi-command writes, which bounds their memory."""
 _BULK_WRITE: Final = 8
+"""The overhead of one multi-command write, counted in outcomes against ``BULK_MAX``."""
 _FORGOTTEN_SHARE: Final = 64
-"""One in so many is forgotten at once, the oldest: to find the first of a dict whose head was
-emptied costs as much as to walk over what was there."""
+"""When a table is full, the oldest 1/64 of its entries are evicted together.
+
+Finding the first item of a dict requires skipping all slots deleted before it, so evicting one
+entry at a time would be slow.
+"""
 
 Window = deque[int | Refused | bytes | None]
-"""Of each write of a client in turn: its number, its revision, and its outcome.
+"""A client's recent writes, flattened into triples of sequence number, revision and outcome.
 
-``None`` stands for the outcomes of several commands, which are elsewhere, and may be dropped.
+The outcome is None for a multi-command write, whose outcomes are stored separately and may be
+evicted earlier.
 """
 FIELDS: Final = 3
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 _Key = TypeVar("_Key")
 Run = Callable[[Part, str], list[Outcome]]
-"""Applies a part that came by a door."""
+"""A function that applies one write, given its commands and the protocol that it arrived over."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
 PackedOutcomes = tuple[int, bytes]
-"""How many they are, and their bytes: as objects they would take eight times the memory."""
+"""The count and encoded form of a write's outcomes. Objects would take eight times the memory."""
 
 
 class Origins:
-    """The last writes of the clients that wrote last."""
+    """The recent writes of the most recently active clients."""
 
     __slots__ = ("_bulk", "_bulk_count", "_bulk_max", "_clients_max", "_windows", "is_read")
 
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
         self.is_read = False
-        """Somebody still reads the windows that there are: they are replaced, not changed."""
+        """True while a snapshot is reading the windows, which must then be copied on write."""
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
         self._bulk: dict[tuple[str, int], PackedOutcomes] = {}
-        """In order of the log, and bounded by that alone: a window may have lost the write."""
+        """The outcomes of multi-command writes, in log order.
+
+        Entries are evicted independently of the windows, so an entry may outlive its window.
+        """
         self._bulk_count = 0
 
     def __len__(self) -> int:
         return len(self._windows)
 
     def windows(self) -> Iterator[tuple[str, Window]]:
-        """Go through the clients and their windows, as they are now."""
+        """Iterate over a copy of the current (client, window) pairs."""
         return zip(list(self._windows), list(self._windows.values()), strict=True)
 
     def bulk(self) -> Iterator[tuple[tuple[str, int], PackedOutcomes]]:
-        """Go through what came of writes with several commands, as they are now."""
+        """Iterate over a copy of the saved outcomes of multi-command writes."""
         return zip(list(self._bulk), list(self._bulk.values()), strict=True)
 
     def apply(
         self, index: Revision, batch: LogBatch, run: Run
     ) -> tuple[list[list[Outcome]], dict[int, Revision]]:
-        """Let ``run`` apply the parts that are new, and answer for the others.
+        """Apply the new writes in a batch with ``run``, and look up the outcomes of duplicates.
 
-        Tell the outcomes of all parts, and the revisions of those that an earlier entry had.
+        Returns:
+            The outcomes of all writes, and a map from the position of each duplicate to the
+            revision at which it was first applied.
         """
         windows, is_read = self._windows, self.is_read
         outcomes: list[list[Outcome]] = []
@@ -96,28 +110,28 @@ class Origins:
             client, seq = origin.client, origin.seq
             window = windows.get(client)
             if window is None or is_read or seq <= window[-FIELDS]:  # type: ignore[operator]
-                revision, came = self._apply_carefully(index, part, origin, protocol, run)
+                revision, results = self._apply_slow_path(index, part, origin, protocol, run)
                 if revision != index:
                     repeated[len(outcomes)] = revision
             else:
                 del windows[client]
                 windows[client] = window
-                came = run(part, protocol)
-                window.extend((seq, index, came[0] if len(came) == 1 else None))
-                if len(came) != 1:
-                    self._keep_bulk(client, seq, came)
-            outcomes.append(came)
+                results = run(part, protocol)
+                window.extend((seq, index, results[0] if len(results) == 1 else None))
+                if len(results) != 1:
+                    self._keep_bulk(client, seq, results)
+            outcomes.append(results)
         return outcomes, repeated
 
     def restore_window(self, client: str, fields: list[int | Refused | bytes | None]) -> None:
-        """Put back what a snapshot holds of a client."""
+        """Restore a client's window from a snapshot."""
         self._windows[client] = deque(fields, _FULL)
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
-        """Put back what a snapshot holds of a write with several commands."""
+        """Restore the outcomes of a multi-command write from a snapshot."""
         self._keep_bulk(client, seq, outcomes)
 
-    def _apply_carefully(
+    def _apply_slow_path(
         self,
         index: Revision,
         part: Part,
@@ -125,7 +139,10 @@ class Origins:
         protocol: str,
         run: Run,
     ) -> tuple[Revision, list[Outcome]]:
-        """Do the same for one write in every case: one that is repeated, or was overtaken."""
+        """Apply one write on the slow path, and return its revision and outcomes.
+
+        This path handles new clients, duplicates, out-of-order writes and active snapshots.
+        """
         client, seq = origin.client, origin.seq
         fields = list(self._windows.get(client, ()))
         seqs = cast("list[int]", fields[::FIELDS])
@@ -139,21 +156,21 @@ class Origins:
             return cast("Revision", revision), _decode_outcomes(retained[1])
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
-        came = run(part, protocol)
+        results = run(part, protocol)
         at = FIELDS * sum(other < seq for other in seqs)
-        fields[at:at] = seq, index, came[0] if len(came) == 1 else None
+        fields[at:at] = seq, index, results[0] if len(results) == 1 else None
         self._windows.pop(client, None)
         self._windows[client] = deque(fields, _FULL)
-        if len(came) != 1:
-            self._keep_bulk(client, seq, came)
+        if len(results) != 1:
+            self._keep_bulk(client, seq, results)
         if len(self._windows) > self._clients_max:
             for oldest in _oldest(self._windows):
                 del self._windows[oldest]
-        return index, came
+        return index, results
 
     def _keep_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         bulk = self._bulk
-        if (client, seq) in bulk:  # of a time that was forgotten
+        if (client, seq) in bulk:  # Left over from a window that was evicted.
             self._bulk_count -= bulk.pop((client, seq))[0] + _BULK_WRITE
         bulk[client, seq] = len(outcomes), _encode(outcomes)
         self._bulk_count += len(outcomes) + _BULK_WRITE
@@ -169,8 +186,8 @@ def _oldest(retained: dict[_Key, Any]) -> list[_Key]:
 def _too_old(origin: Origin, part: Part) -> list[Outcome]:
     refused = Refused(
         TooOld.code,
-        f"origin: write {origin.seq} of client {origin.client!r} is older than its last "
-        f"{WRITES_PER_CLIENT}, and nothing is known of it any more: ask for the state to see "
-        "whether it was applied",
+        f"Write {origin.seq} of client {origin.client!r} is too old to deduplicate, because only "
+        f"the last {WRITES_PER_CLIENT} writes are tracked. Read the current state to find out "
+        "whether it was applied.",
     )
     return [refused for command in commands_of(part) if not isinstance(command, ActFor)]

@@ -1,7 +1,8 @@
-"""What operations do to keys: tried on a draft, which is kept only if all of them go through.
+"""Stage key operations in a draft that is committed only if all of them succeed.
 
-Each operation sees what those before it did; the keys themselves change at ``commit`` alone, by the
-same steps in the same order.  A command on one key is a draft with one operation.
+Each operation sees the effects of the previous operations. The key table changes only in
+``commit``, which replays the same steps in the same order. A single-key command is a draft with one
+operation.
 """
 
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
 
 READ_BYTES_MAX: Final = 1 << 20
-"""That one transaction reads of keys."""
+"""The maximum amount of key data that one transaction may read. It bounds the outcome's size."""
 
 MissKind = Literal[
     "stale",
@@ -35,15 +36,15 @@ MissKind = Literal[
 
 
 class Miss(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why an operation did not go through."""
+    """The reason why a transaction operation failed."""
 
     kind: MissKind
     found: str = ""
-    """The revision or the holder that there is instead; or what is full, and what to do."""
+    """The actual revision or lock holder. For the kind "full", the refusal message."""
 
 
 class Draft:
-    """The keys of a catalog as they would be."""
+    """A set of uncommitted changes on top of the catalog's keys."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -52,7 +53,10 @@ class Draft:
         self._room = READ_BYTES_MAX
 
     def operate(self, operation: KeyOperation) -> list[Pair] | Miss:
-        """Do an operation; tell what it read, or, without its value, what it set or checked."""
+        """Run one operation and return the affected pairs, or a ``Miss`` if it fails.
+
+        Only read operations include the values in the result.
+        """
         match operation:
             case PutKey():
                 put = self.put(operation)
@@ -70,7 +74,7 @@ class Draft:
         return found
 
     def commit(self) -> None:
-        """Do it all to the keys."""
+        """Apply the staged changes to the key table."""
         keys, revision = self._catalog.keys, self._catalog.revision
         for step in self._steps:
             if isinstance(step, Pair):
@@ -86,7 +90,7 @@ class Draft:
         return self._changed[key] if key in self._changed else self._catalog.keys.find(key)
 
     def _under(self, prefix: str) -> Iterator[Pair]:
-        """Go through the pairs whose keys begin with ``prefix``, by key."""
+        """Yield the pairs under ``prefix`` in key order, including staged changes."""
         changed, known = self._changed, self._catalog.keys.under(prefix)
         if not changed:
             yield from known

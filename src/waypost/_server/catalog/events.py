@@ -1,4 +1,4 @@
-"""Events: what somebody told everybody; the latest ones are kept."""
+"""Apply the command that broadcasts a user event."""
 
 from waypost._protocol.commands import FireEvent, Outcome
 from waypost._server.catalog.state import Catalog

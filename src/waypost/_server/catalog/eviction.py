@@ -1,37 +1,37 @@
-"""How fast a service may lose instances whose leases ran out.
+"""Limit the rate at which instances with expired leases are evicted.
 
-When one instance misses its lease, it is dead.  When half of a big service does so at once, the
-likelier cause is between them and us, and to remove them would turn our trouble into everybody's.
-Eureka meets this with self-preservation: above a threshold it stops evicting altogether, for as
-long as the trouble lasts, and keeps truly dead instances for hours (Netflix/eureka#1247, #1267).
-Envoy's panic threshold meets it at the other end: a consumer that sees too few healthy hosts
-ignores health.
+If one instance misses its lease, it is probably dead. If half of a large service misses its leases
+at the same time, a network problem is more likely, and evicting those instances would turn a
+registry problem into an outage. Eureka handles this with self-preservation. Above a threshold it
+stops evicting entirely, and can keep dead instances for hours (Netflix/eureka#1247, #1267). Envoy
+handles it on the consumer side with a panic threshold, below which it ignores health.
 
-Here the *rate* is bounded, per service, by a token bucket.  A full bucket holds 30 % of the most
-instances that the service has had since the bucket was last full, and five at least, so that a
-small service is never held back; an empty one is full after 30 seconds of cluster time.  What
-exceeds it stays as suspect, resolved when nothing better is left, and goes by and by: there is no
-threshold to be stuck at, and what is truly dead is gone within two minutes, all of a service too.
+Waypost instead limits the eviction *rate* with one token bucket per service. The capacity is 30% of
+the service's peak size since the bucket was last full, and at least five, so small services are
+never throttled. An empty bucket refills in 30 seconds of cluster time. Instances over the limit
+stay registered as suspects, are resolved only as a last resort, and are evicted gradually. There is
+no threshold to get stuck at, and even an entire dead service is removed within two minutes.
 
-Integers only, because every replica must come to the same answer.  Knows no clock: time is the
-stamp of the entry that is being applied.
+The arithmetic uses only integers, because every replica must compute the same result. The current
+time is the timestamp of the log entry being applied.
 """
 
 import msgspec
 
 EVICTIONS_MIN = 5
-"""A full bucket holds at least this many evictions."""
+"""The minimum bucket capacity, so that evictions in small services are never delayed."""
 EVICTIONS_PERCENT = 30
-"""A full bucket holds this share of a service's instances."""
+"""The bucket capacity as a percentage of the service. A network failure cannot evict most of it."""
 WINDOW_MS = 30_000
-"""An empty bucket is full again after this much cluster time."""
+"""The refill time of an empty bucket. At this rate, a dead service is gone within two minutes."""
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one service may still lose; a service that has no bucket has a full one.
+    """The remaining eviction budget of one service. A service without a bucket has a full budget.
 
-    Invariant: ``0 <= level < capacity * WINDOW_MS``.  An eviction costs ``WINDOW_MS``, and each
-    millisecond brings ``capacity``.
+    One eviction costs ``WINDOW_MS`` units, and each millisecond adds ``capacity`` units.
+
+    Invariant: ``0 <= level < capacity * WINDOW_MS``.
     """
 
     capacity: int
@@ -42,16 +42,17 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def take_budget(
     bucket: Bucket | None, instances: int, wanted: int, now_ms: int
 ) -> tuple[int, Bucket | None]:
-    """Tell how many of the ``wanted`` evictions may happen now, and what is left in the bucket.
+    """Return how many of the ``wanted`` evictions are allowed now, and the updated bucket.
 
-    ``instances`` counts those of the service, the wanted ones included.
+    ``instances`` is the size of the service, including the instances to evict.
     """
     assert 0 <= wanted <= instances
     capacity = max(EVICTIONS_MIN, -(-instances * EVICTIONS_PERCENT // 100))
     level = capacity * WINDOW_MS
     if bucket is not None:
         assert now_ms >= bucket.at_ms
-        # A service that shrinks keeps its rate, or what is left of it would go ever more slowly.
+        # Keep the rate of a shrinking service, or its remaining instances would be evicted more and
+        # more slowly.
         draining = max(capacity, bucket.capacity)
         refilled = bucket.level + draining * (now_ms - bucket.at_ms)
         if refilled < draining * WINDOW_MS:

@@ -1,13 +1,17 @@
-"""The latest changes of instances: who made them, when, why, and by which door.
+"""The history of recent instance changes, with their author, time, reason and protocol.
 
-A watch that was away is told from here what it missed.  A change is the row of its instance, and
-rows repeat most of their bytes, so a few hundred of them are compressed together into a block.  A
-block lists the services that it has changes of, and a question opens only those that it needs.
+A watch that reconnects uses the history to catch up on missed changes. Each change stores the
+encoded record (the *row*) of its instance. Rows are highly repetitive, so a few hundred of them are
+compressed together into a block. Each block lists the services that it contains, so a query
+decompresses only the relevant blocks.
 
-The history is part of a snapshot.  The same log gives the same blocks.
+The history is included in snapshots. The same log always produces the same blocks.
 
-Invariants: entries stand in order of revision and are never empty.  Every change above ``floor`` is
-here.  The changes of one revision are in one block, so all of them are told or none.
+Invariants:
+
+- Entries are ordered by revision and are never empty.
+- Every change after the revision ``floor`` is present.
+- All changes of one revision are in the same block, so they are dropped together.
 """
 
 import struct
@@ -27,42 +31,43 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost.model import Change, ChangeKind, Revision, ServiceName
 
 CHANGES_MAX: Final = 100_000
+"""The number of changes to retain. A watch that misses more than this receives a snapshot."""
 BYTES_MAX: Final = 48 << 20
-"""Before compression.  Only large instances reach it."""
+"""The maximum uncompressed size of the history. It matters only if the instances are large."""
 _BLOCKS: Final = 500
-"""A block is closed at this share of either limit.  A question opens small blocks sooner."""
+"""A block is closed when it reaches 1/500 of either limit. Small blocks are quick to decompress."""
 _ARRAY_32: Final = 0xDD
 _LIST_HEAD: Final = struct.Struct(">BI")
-"""How a list begins in MessagePack."""
+"""The header of a MessagePack array with a 32-bit length."""
 _pack_into: Final = msgspec.msgpack.Encoder().encode_into
 
 
 class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who made a change.  All of it is empty for the registry itself, as when a lease ends."""
+    """The author of a change. All fields are empty for internal changes, such as a lease expiry."""
 
     protocol: str = ""
     name: str = ""
-    """The identity, if the write had one."""
+    """The identity name, or "" if the write was anonymous."""
     address: str = ""
-    """The host that an identity wrote from."""
+    """The client's host. It is recorded only for writes that have an identity."""
 
 
 class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
-    """What one entry of the log changed."""
+    """The instance changes made by one log entry."""
 
     revision: Revision = 0
     at_ms: int = 0
-    """Cluster time."""
+    """The cluster time of the entry."""
     wall_ms: int = 0
-    """The leader's wall clock, in Unix time; 0 if the entry does not have it."""
+    """The leader's wall clock as Unix time, or 0 if the entry does not record it."""
     changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
-    """In order.  The row is the record after the change, and says why."""
+    """The changes in order. Each row is the record after the change, including the reason."""
 
     def services(self) -> dict[ServiceName, None]:
         return {service: None for service, *_ in self.changes}
 
     def unpacked(self, services: Container[ServiceName] | None = None) -> list[Change]:
-        """The changes as watchers are told them: those of some services, or all."""
+        """Decode the changes for watchers, optionally only those of the given services."""
         return [
             Change(self.revision, kind, unpack(row), self.at_ms, author.name)
             for service, kind, author, row in self.changes
@@ -71,19 +76,19 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The changes of some entries."""
+    """The compressed changes of consecutive log entries."""
 
     revision: Revision
-    """Of the last entry."""
+    """The revision of the last entry."""
     at_ms: int
-    """Of the last entry."""
+    """The cluster time of the last entry."""
     count: int
     size: int
-    """Before compression."""
+    """The uncompressed size in bytes."""
     services: bytes
-    """Four bytes of checksum for each.  A match by chance only makes a reader open the block."""
+    """The CRC-32 of each service name. A false match only causes a needless decompression."""
     entries: bytes
-    """A list of ``EntryChanges``, compressed by Zstandard."""
+    """A list of ``EntryChanges``, compressed with Zstandard."""
 
 
 _decode_entries: Final = msgspec.msgpack.Decoder(list[EntryChanges]).decode
@@ -93,19 +98,19 @@ _decode_change: Final = msgspec.msgpack.Decoder(tuple[ServiceName, ChangeKind, A
 
 
 class History:
-    """A bounded log of changes, readable for one service or for all."""
+    """A bounded log of instance changes that can be queried by service."""
 
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         assert changes_max > 0
         self.floor: Revision = 0
-        """Revision of the last change that was forgotten."""
+        """The revision of the newest change that was dropped."""
         self.floor_ms = 0
-        """Its cluster time."""
+        """The cluster time of the newest change that was dropped."""
         self.revision: Revision = 0
-        """No instance has changed since."""
+        """The revision after which no instance has changed."""
         self.blocks: deque[Block] = deque()
         self.latest: list[EntryChanges] = []
-        """The entries that are in no block yet."""
+        """The entries that have not been compressed into a block yet."""
         self._changes_max = changes_max
         self._count = self._size = 0
         self._latest_count = 0
@@ -117,12 +122,12 @@ class History:
         return self._count + self._latest_count
 
     def begin_after(self, revision: Revision, at_ms: int) -> None:
-        """Take note that the changes up to a revision, and up to its time, are forgotten."""
+        """Record that the changes up to the given revision and time are no longer available."""
         self.floor, self.floor_ms = max(self.floor, revision), max(self.floor_ms, at_ms)
         self.revision = max(self.revision, revision)
 
     def add(self, entry: EntryChanges, services: dict[ServiceName, None]) -> None:
-        """Add what the next entry changed, in these services."""
+        """Append the changes of the next log entry. ``services`` lists the affected services."""
         assert entry.revision > self.revision
         self.revision = entry.revision
         self.latest.append(entry)
@@ -141,7 +146,7 @@ class History:
             self._latest_count,
             len(self._latest_packed),
             _checksums(self._latest_services),
-            # A copy, because the compressor's result keeps the memory that the worst case needs.
+            # Copy the result, because the compressor's buffer is allocated for the worst case.
             bytes(memoryview(self._compress(self._latest_packed))),
         )
         self.latest, self._latest_services = [], {}
@@ -149,7 +154,7 @@ class History:
         self.add_block(block)
 
     def add_block(self, block: Block) -> None:
-        """Add the next block, and forget the oldest ones that are no longer needed."""
+        """Append a block, and drop the oldest blocks that exceed the limits."""
         blocks = self.blocks
         blocks.append(block)
         self.revision = block.revision
@@ -164,7 +169,7 @@ class History:
             self.begin_after(oldest.revision, oldest.at_ms)
 
     def since(self, service: ServiceName, revision: Revision) -> list[Change] | None:
-        """Tell the changes of a service after a revision; None if some of them may be gone."""
+        """Return a service's changes after a revision, or None if some may have been dropped."""
         if revision < self.floor:
             return None
         checksum = _checksums([service])
@@ -174,22 +179,22 @@ class History:
         return [change for entry in later for change in entry.unpacked((service,))]
 
     def since_all(self, revision: Revision) -> list[Change] | None:
-        """Tell the changes of all services after a revision; None if some of them are gone."""
+        """Return all changes after a revision, or None if some have been dropped."""
         if revision < self.floor:
             return None
         return [change for entry in self.entries(revision) for change in entry.unpacked()]
 
     def entries(self, after: Revision = 0) -> Iterator[EntryChanges]:
-        """Go through the entries that are here now, while the history may go on."""
+        """Iterate over the entries after a revision. Entries added later are not included."""
         entries = _entries(self._blocks_after(after), self.latest.copy())
         return (entry for entry in entries if entry.revision > after)
 
     def containing(
         self, parts: Collection[bytes], after: Revision
     ) -> Iterator[tuple[int, Change] | None]:
-        """Go through the changes whose rows have one of these parts, each with its ``wall_ms``.
+        """Yield ``(wall_ms, change)`` for each change whose row contains any of ``parts``.
 
-        None stands between two blocks, so that a reader can pause while nothing is found.
+        None is yielded after each block, so that the caller can pause even if nothing matches.
         """
 
         def has_part(packed: bytes) -> bool:
@@ -209,7 +214,7 @@ class History:
         yield from found_in(latest)
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        """Go through the changes from a moment of cluster time on; None if some may be gone."""
+        """Iterate over the changes since a cluster time, or return None if some may be dropped."""
         if self.floor and at_ms <= self.floor_ms:
             return None
         before = max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
@@ -217,15 +222,19 @@ class History:
         return (change for entry in later for change in entry.unpacked())
 
     def backwards(self, service: ServiceName, before: Revision) -> Iterator[EntryChanges]:
-        """Go through the entries before a revision, the newest first, while the history may go on.
+        """Yield the entries before a revision, newest first. The history may change meanwhile.
 
-        With a ``service``, those without a change of it may be left out, and so may other changes.
+        If ``service`` is not empty, the changes of other services may be omitted.
         """
         blocks, checksum = list(self.blocks), _checksums([service]) if service else b""
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
         for block in blocks[bisect_left(blocks, before, key=attrgetter("revision")) :: -1]:
             if checksum in block.services:
-                entries = _naming(service, block) if service else _opened(block.entries)[::-1]
+                entries = (
+                    _entries_mentioning(service, block)
+                    if service
+                    else _decompress(block.entries)[::-1]
+                )
                 yield from (entry for entry in entries if entry.revision < before)
 
     def _blocks_after(self, revision: Revision) -> list[Block]:
@@ -234,17 +243,20 @@ class History:
 
 def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryChanges]:
     for block in blocks:
-        yield from _opened(block.entries)
+        yield from _decompress(block.entries)
     yield from latest
 
 
-@lru_cache(8)  # the watches of a lost node come back together, and ask for the same blocks
-def _opened(entries: bytes) -> list[EntryChanges]:
+@lru_cache(8)  # The watches of a failed node reconnect together and need the same blocks.
+def _decompress(entries: bytes) -> list[EntryChanges]:
     return _decode_entries(zstandard.decompress(entries))
 
 
-def _naming(service: ServiceName, block: Block) -> Iterator[EntryChanges]:
-    """Decode only what has the name among its bytes, which takes a fifth of the time."""
+def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryChanges]:
+    """Yield a block's entries that mention the service, newest first.
+
+    Only items that contain the encoded name are decoded, which is about five times faster.
+    """
     name = msgspec.msgpack.encode(service)
     for entry in _items_with(name, zstandard.decompress(block.entries)):
         revision, at_ms, wall_ms, changes = _split_entry(entry)
@@ -253,7 +265,7 @@ def _naming(service: ServiceName, block: Block) -> Iterator[EntryChanges]:
 
 
 def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
-    """The items of a packed list that contain these bytes, the last first."""
+    """Yield the items of an encoded list that contain ``part``, in reverse order."""
     items, end = _split(packed)[::-1], len(packed)
     from_end = list(accumulate(map(len, items)))
     while (at := packed.rfind(part, len(packed) - from_end[-1], end)) >= 0:

@@ -1,11 +1,14 @@
-"""The identities that there are, what proves them, and whether their grants are enforced.
+"""Apply the commands that manage identities, credentials and the enforcement of grants.
 
-Whoever may do something is decided at a door, before the write is in the log.  So each write says
-for whom it is, and as of which generation of that identity: here it is refused if the identity has
-changed or is gone by now.  What is revoked first in the log is therefore never obeyed later.
+Permissions are checked by the API before a write enters the log. Each write therefore records its
+identity and that identity's generation, and is refused at apply time if the identity has changed or
+was revoked. A write that follows a revocation in the log never takes effect.
 
-Invariants: no two identities have the same proof; ``by_token_hash`` lists exactly the proofs that there
-are; an enforced registry without operators keeps an admin whose token does not end.
+Invariants:
+
+- No two identities share a credential.
+- ``by_token_hash`` contains exactly the existing credentials.
+- An enforced registry without a cluster secret always has an admin with a non-expiring token.
 """
 
 from msgspec.structs import replace
@@ -40,7 +43,9 @@ from waypost.errors import Invalid, Rejected
 
 
 def act_for(_: Catalog, command: ActFor) -> Outcome:
-    return Refused(Invalid.code, f"only the first command says for whom a write is: {command}")
+    return Refused(
+        Invalid.code, f"ActFor is allowed only as the first command of a write: {command}."
+    )
 
 
 def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
@@ -51,17 +56,21 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     if before is not None and before.grants == command.grants and is_known:
         return 0
     if before is not None and not command.replaces:
-        what = "another token" if before.grants == command.grants else "other grants"
+        what = "a different token" if before.grants == command.grants else "different grants"
         return Refused(
             Rejected.code,
-            f"{name!r} exists with {what}: say --replace to change it, and name all that it may do",
+            f"The identity {name!r} already exists with {what}. To change it, pass --replace and "
+            "list all of its grants.",
         )
     if before is None and len(table.by_name) >= IDENTITIES_MAX:
-        return Refused(Invalid.code, f"there are {IDENTITIES_MAX} identities: revoke some")
+        return Refused(
+            Invalid.code,
+            f"The limit of {IDENTITIES_MAX} identities has been reached. Revoke unused identities.",
+        )
     if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
-        return Refused(Invalid.code, f"{name!r} is new, and needs a token")
+        return Refused(Invalid.code, f"The new identity {name!r} requires a token.")
     if not is_known:
-        if refused := _taken(catalog, command.sha256):
+        if refused := _duplicate_token(catalog, command.sha256):
             return refused
         until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
         credentials = (Credential(command.sha256, until_ms),)
@@ -80,7 +89,7 @@ def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
         return _unknown(command.name)
     if before.credentials and before.credentials[-1].sha256 == command.sha256:
         return 0
-    if refused := _taken(catalog, command.sha256):
+    if refused := _duplicate_token(catalog, command.sha256):
         return refused
     end_ms = catalog.now_ms + command.others_live_ms
     older = [
@@ -131,12 +140,14 @@ def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
         if table.revision:
             return 0
     elif command.is_enforced and catalog.trust.is_reopened:
-        return Refused(Rejected.code, "the registry was opened meanwhile: ask again")
+        return Refused(
+            Rejected.code, "The registry was switched to open mode in the meantime. Try again."
+        )
     elif command.is_enforced and not (table.has_admin or command.has_operators):
         return Refused(
             Rejected.code,
-            "nobody could change anything any more: make an admin first, with 'waypost allow NAME "
-            "--admin', and use his token",
+            "Enforcing grants without an admin would lock everyone out. Create an admin with "
+            "'waypost allow NAME --admin', then use its token.",
         )
     if table.is_enforced != command.is_enforced:
         table.is_enforced = command.is_enforced
@@ -150,27 +161,30 @@ def _changed(catalog: Catalog) -> None:
     catalog.applied.has_new_access = True
 
 
-def _taken(catalog: Catalog, sha256: bytes) -> Refused | None:
+def _duplicate_token(catalog: Catalog, sha256: bytes) -> Refused | None:
     owner = catalog.identities.by_token_hash.get(sha256)
     if owner is None:
         return None
-    return Refused(Rejected.code, f"token: it is {owner!r}'s: give each identity its own")
+    return Refused(
+        Rejected.code,
+        f"The token already belongs to the identity {owner!r}. Give each identity its own token.",
+    )
 
 
 def _no_admin_left(table: IdentityTable, name: str, after: Identity | None) -> Refused | None:
-    """Refuse what would take the last admin from an enforced registry."""
+    """Return a refusal if the change would remove the last admin of an enforced registry."""
     left = [each for each in table.by_name.values() if each.name != name]
     if after is not None:
         left.append(after)
     if not (table.is_enforced and table.has_admin) or any(map(is_lasting_admin, left)):
         return None
     return Refused(
-        Rejected.code, f"{name!r} is the only admin, and nobody could make another: do that first"
+        Rejected.code, f"The identity {name!r} is the only admin. Create another admin first."
     )
 
 
 def _unknown(name: str) -> Refused:
     return Refused(
         Rejected.code,
-        f"there is no identity {name!r}: 'waypost allow --list' shows those there are",
+        f"The identity {name!r} does not exist. Run 'waypost allow --list' to see all identities.",
     )

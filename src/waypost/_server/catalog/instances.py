@@ -1,12 +1,12 @@
-"""Instances: how one is registered, refreshed, taken over by another process, and removed.
+"""Apply the commands that register, update, take over and deregister instances.
 
-Two numbers are given out, the incarnation of an instance and the attachment of a session.  Both are
-``max(serial + 1, index)``: the entry's index as a rule, one more for each further one of the same
-entry, and never one that was given before.  ``serial`` is the highest so far, a claimed one
-included: after a disaster, clients may know incarnations that the registry has lost.
+Instance incarnations and session attachments come from one counter, as ``max(serial + 1, index)``.
+The result is usually the index of the log entry and is never reused. ``serial`` is the highest
+number so far. It includes incarnations claimed by clients, because after a data loss clients may
+hold incarnations that the registry no longer has.
 
-A registration with checks is a command of its own: those without pay nothing for it, and there is
-no moment at which the instance stands there without them.
+Registering with checks is a separate command. Plain registrations thus have no extra cost, and an
+instance is never visible without its checks.
 """
 
 from msgspec.structs import replace
@@ -37,7 +37,10 @@ from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
 from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record, SessionId
 
 INCARNATION_MAX = 2**53 - 1
-"""That a client may claim: what JSON readers in every language tell apart (RFC 8259, 6)."""
+"""The highest incarnation that a client may claim.
+
+All JSON parsers represent integers up to this value exactly (RFC 8259, section 6).
+"""
 WHY_DEREGISTERED = "deregistered"
 
 
@@ -57,15 +60,15 @@ def register(catalog: Catalog, command: Register) -> Outcome:
     if len(service.rows) >= INSTANCES_PER_SERVICE_MAX:
         return Refused(
             Invalid.code,
-            f"service: {given.service!r} has {INSTANCES_PER_SERVICE_MAX} instances, and may have "
-            "no more: split it into several services",
+            f"The service {given.service!r} has reached the limit of {INSTANCES_PER_SERVICE_MAX} "
+            "instances. Split it into several services.",
         )
     incarnation = given.incarnation
     if incarnation == 0:
         incarnation = catalog.next_serial()
     elif not 0 < incarnation <= catalog.serial:
         if not 0 < incarnation <= INCARNATION_MAX:
-            return _impossible(incarnation)
+            return _invalid_incarnation(incarnation)
         catalog.serial = incarnation
     given = replace(given, service=service.name, incarnation=incarnation)
     health, why = command.health, command.why
@@ -86,7 +89,7 @@ def _register_again(
     given, held = command.instance, before.instance
     session_id, session = command.session, None
     is_same_session = session_id == before.session
-    if session_id and not is_same_session:  # or it is open, because a record has it
+    if session_id and not is_same_session:  # The record's own session is always open.
         session = catalog.sessions.find(session_id)
         if session is None:
             return unknown_session(session_id)
@@ -98,17 +101,17 @@ def _register_again(
         return superseded(given.id, incarnation, held.incarnation)
     elif incarnation > catalog.serial:
         if incarnation > INCARNATION_MAX:
-            return _impossible(incarnation)
+            return _invalid_incarnation(incarnation)
         catalog.serial = incarnation
     given = replace(given, incarnation=incarnation)
-    if len(held.meta) > 1 and given.meta == held.meta:  # the same pairs keep their order
+    if len(held.meta) > 1 and given.meta == held.meta:  # Preserve the stored key order.
         given = replace(given, meta=held.meta)
     is_unchanged = given == held
     if is_unchanged:
         given = held
     health, why, since_ms = command.health, command.why, catalog.now_ms
     if before.health == "draining" and incarnation == held.incarnation:
-        # A provider that comes back does not undo the drain that an operator asked for.
+        # Re-registering must not undo a drain that an operator requested.
         health, why = "draining", before.why
     if given.node or held.node or catalog.checks.instances:
         if given.node != held.node:
@@ -135,8 +138,9 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     if len(command.checks) > CHECKS_PER_OWNER_MAX or count > CHECKS_MAX:
         return Refused(
             Invalid.code,
-            f"checks: {len(command.checks)} for {instance.id!r}, at most {CHECKS_PER_OWNER_MAX}, "
-            f"and {count} with all others, at most {CHECKS_MAX}: give fewer, or drop some first",
+            f"Too many checks. The instance {instance.id!r} would have {len(command.checks)} "
+            f"(limit {CHECKS_PER_OWNER_MAX}), and the registry would have {count} (limit "
+            f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
     states = known_states(catalog, key, command.checks)
     of_node = checks.of_node(instance.node)
@@ -195,7 +199,7 @@ def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
 
 
 def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
-    """Take an instance out, and its checks with it."""
+    """Remove an instance and its checks."""
     last = Record(
         record.instance,
         record.health,
@@ -213,34 +217,35 @@ def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) ->
 
 
 def unknown_session(session_id: SessionId) -> Refused:
-    """Refuse what names a session that is not there."""
+    """Build the refusal for a command that names a session that is not open."""
     return Refused(
         UnknownSession.code,
-        f"session: {session_id!r} is not open, it ended or never was: open one, then register",
+        f"The session {session_id!r} has ended or never existed. Open a new session and register "
+        "again.",
     )
 
 
 def superseded(instance_id: InstanceId, requested: int, held: int) -> Refused:
-    """Refuse an earlier life what is said of a later one."""
+    """Build the refusal for a command that names an outdated incarnation."""
     return Refused(
         Superseded.code,
-        f"incarnation: {instance_id!r} is held by {held}, newer than {requested}: stand down, or "
-        "register without an incarnation to take it over",
+        f"Incarnation {requested} of the instance {instance_id!r} was superseded by incarnation "
+        f"{held}. Stop this process, or register without an incarnation to take over the id.",
     )
 
 
-def _impossible(incarnation: int) -> Refused:
+def _invalid_incarnation(incarnation: int) -> Refused:
     return Refused(
         Invalid.code,
-        f"incarnation: {incarnation} is outside 1 to {INCARNATION_MAX}: leave it out to get a new "
-        "one",
+        f"The incarnation must be between 1 and {INCARNATION_MAX}, but it is {incarnation}. Omit "
+        "it to get a new incarnation.",
     )
 
 
 def _find(
     catalog: Catalog, command: SetHealth | Deregister
 ) -> tuple[ServiceEntry, Record] | Refused:
-    """Find an instance, in that life of it if one is named."""
+    """Look up the instance that a command targets, and check the incarnation if one is given."""
     name, instance_id, incarnation = command.service, command.id, command.incarnation
     service = catalog.services.by_name.get(name)
     if service is None:
@@ -249,7 +254,8 @@ def _find(
     if record is None:
         return Refused(
             UnknownInstance.code,
-            f"id: {name!r} has no instance {instance_id!r}: it is gone, or was never registered",
+            f"The service {name!r} has no instance {instance_id!r}. The instance was removed or "
+            "never registered.",
         )
     held = record.instance.incarnation
     if not incarnation or incarnation == held:
@@ -258,6 +264,6 @@ def _find(
         return superseded(instance_id, incarnation, held)
     return Refused(
         UnknownInstance.code,
-        f"incarnation: {instance_id!r} is at {held}, and not yet at {incarnation}: name the one "
-        "that its registration gave, or none",
+        f"The instance {instance_id!r} has incarnation {held}, which is older than {incarnation}. "
+        "Use the incarnation returned by the registration, or omit it.",
     )

@@ -1,7 +1,8 @@
-"""How sessions begin and end, and what becomes of the instances that they keep registered.
+"""Apply the commands that open, suspend and end sessions, and update the sessions' instances.
 
-A record leaves the catalog in one of three ways: deregistered, with its session, or evicted.  Only
-eviction is held back by the guard (``eviction``), because only eviction is a guess.
+An instance leaves the catalog when it is deregistered, when its session is closed, or when it is
+evicted. Only eviction is rate-limited (see ``eviction``), because an expired lease does not prove
+that the instance is dead.
 """
 
 from itertools import islice
@@ -26,7 +27,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
     if not command.session:
         return Refused(
             Invalid.code,
-            "session: empty, which stands for permanent instances: give it an id",
+            "The session id must not be empty, because an empty id marks permanent instances.",
         )
     before = catalog.sessions.find(command.session)
     session = Session(
@@ -44,7 +45,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
         for record in catalog.held(session):
             if record.suspect:
                 why = "" if record.why == WHY_CONNECTION_LOST else record.why
-                _doubt(catalog, record, False, why, session.id)
+                _set_suspect(catalog, record, False, why, session.id)
     return session.attachment
 
 
@@ -60,18 +61,21 @@ def detach(catalog: Catalog, command: Detach) -> Outcome:
 
 
 def suspect(catalog: Catalog, command: Suspect) -> Outcome:
-    """Yield how many became suspect."""
+    """Mark a session's instances as suspect, and return the number that changed."""
     session = _attached(catalog, command)
     if session is None:
         return 0
     trusted = [record for record in catalog.held(session) if not record.suspect]
     for record in trusted:
-        _doubt(catalog, record, True, record.why or WHY_CONNECTION_LOST, session.id)
+        _set_suspect(catalog, record, True, record.why or WHY_CONNECTION_LOST, session.id)
     return len(trusted)
 
 
 def expire(catalog: Catalog, command: Expire) -> Outcome:
-    """Yield how many were evicted; the others of the session became orphans."""
+    """End an expired session, and return the number of instances evicted.
+
+    Instances over the eviction rate limit stay registered as orphans.
+    """
     session = _attached(catalog, command)
     if session is None:
         return 0
@@ -82,7 +86,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
     evicted = 0
     for name, records in by_service.items():
         service = catalog.services.by_name[name]
-        # Those that wait already go first, at the next Sweep.
+        # Existing orphans have priority, and the next Sweep evicts them first.
         granted = 0
         if not service.orphans:
             granted = catalog.services.take_evictions(service, len(records), catalog.now_ms)
@@ -90,14 +94,14 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
             remove(catalog, service, record, reason)
         for record in records[granted:]:
             has_own_reason = record.why and record.why != WHY_CONNECTION_LOST
-            _doubt(catalog, record, True, record.why if has_own_reason else reason, "")
+            _set_suspect(catalog, record, True, record.why if has_own_reason else reason, "")
         evicted += granted
     _close(catalog, session)
     return evicted
 
 
 def sweep(catalog: Catalog, _: Sweep) -> Outcome:
-    """Yield how many were evicted."""
+    """Evict as many orphans as the rate limit allows, and return their number."""
     services = catalog.services
     evicted = 0
     for name in sorted(services.orphaned):
@@ -110,24 +114,24 @@ def sweep(catalog: Catalog, _: Sweep) -> Outcome:
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
-    """Find the session, unless it has attached anew since."""
+    """Return the command's session, or None if it has ended or reattached in the meantime."""
     session = catalog.sessions.find(command.session)
     is_current = session is not None and session.attachment == command.attachment
     return session if is_current else None
 
 
-def _doubt(
+def _set_suspect(
     catalog: Catalog,
     record: Record,
     is_suspect: bool,
     why: str,
     session_id: SessionId,
 ) -> None:
-    doubted = replace(
+    updated = replace(
         record, suspect=is_suspect, why=why, session=session_id, revision=catalog.revision
     )
     service = catalog.services.by_name[record.instance.service]
-    catalog.services.put(service, record, doubted)
+    catalog.services.put(service, record, updated)
 
 
 def _close(catalog: Catalog, session: Session) -> None:

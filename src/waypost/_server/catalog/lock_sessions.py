@@ -1,15 +1,16 @@
-"""Lock sessions: who may hold keys, and for how long a key that lost its holder is held back.
+"""Apply the commands that open and close lock sessions, which hold locks on keys.
 
-Consul calls them sessions.  One with a TTL lives as long as a session of the registry: opened,
-renewed and expired by the machinery that keeps instances alive, so a renewal costs neither the log
-nor the leader anything, and an outage costs nobody a lease.  ``session_of`` names that session.
-Its lease is twice the TTL, as in Consul (``SessionTTLMultiplier``): what takes locks there counts
-on it, and Patroni and others ask for half of the time that they mean.
+Consul calls these "sessions". A lock session with a TTL is backed by an ordinary client session,
+whose id ``session_of`` returns. It is thus renewed and expired by the same mechanism as instances,
+so renewals involve neither the log nor the leader, and a registry outage does not expire it. The
+lease is twice the TTL, as in Consul (``SessionTTLMultiplier``). Clients such as Patroni rely on
+this and request half of the time that they need.
 
-When a lock session ends without having released a key, others may acquire it only after its lock
-delay: whoever still believes to hold it has that long to notice (Burrows, Chubby, OSDI 2006, 2.4).
+If a lock session ends while it holds a key, the key cannot be acquired until the lock delay has
+passed. This gives the former holder time to notice that it lost the lock (Burrows, Chubby, OSDI
+2006, section 2.4).
 
-Knows no clock: time is cluster time, the stamp of the entry that is being applied.
+All times are cluster time, taken from the log entry being applied.
 """
 
 from typing import Final
@@ -25,14 +26,16 @@ from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 
 LOCK_SESSIONS_MAX: Final = 65_536
+"""The maximum number of open lock sessions. It bounds the memory used by leaked sessions."""
 LOCK_DELAY_MS_MAX: Final = 60_000
+"""The longest lock delay. It matches Consul's limit."""
 LEASE_TTLS: Final = 2
-"""The lease of a lock session, in TTLs."""
+"""The lease of a lock session as a multiple of its TTL. It matches Consul's multiplier."""
 _SESSION: Final = "holder:"
 
 
 def session_of(lock_session_id: str) -> SessionId:
-    """Name the session that keeps a lock session with a lease alive."""
+    """Return the id of the client session that backs a lock session with a TTL."""
     return _SESSION + lock_session_id
 
 
@@ -42,19 +45,24 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     if lost:
         return Refused(
             Invalid.code,
-            f"checks: {lost[0]!r} on node {command.node!r} is critical or is not there: a holder "
-            "lives with its checks, so leave it out, or see to it first",
+            f"The check {lost[0]!r} on node {command.node!r} is critical or does not exist. Fix "
+            "the check, or omit it from the lock session.",
         )
     if not command.id or table.find(command.id) is not None:
-        return Refused(Invalid.code, f"id: holder {command.id!r} is open already: draw another")
+        return Refused(
+            Invalid.code, f"The lock session {command.id!r} is already open. Use a different id."
+        )
     if len(table) >= LOCK_SESSIONS_MAX:
         return Refused(
             Invalid.code,
-            f"holders: {LOCK_SESSIONS_MAX} are open, and no more may be: close those that nobody "
-            "needs, or give them a lease",
+            f"The limit of {LOCK_SESSIONS_MAX} lock sessions has been reached. Close unused lock "
+            "sessions, or give them a TTL.",
         )
     if command.ttl_ms and catalog.sessions.find(session_of(command.id)) is None:
-        return Refused(Invalid.code, "ttl: its session is not open: open it with the holder")
+        return Refused(
+            Invalid.code,
+            "A lock session with a TTL requires an open client session. Open both together.",
+        )
     table.put(
         LockSession(
             command.id,
@@ -74,7 +82,7 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
 
 
 def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
-    """End a lock session, and the session that keeps it alive."""
+    """Close a lock session and its backing client session."""
     session = catalog.sessions.find(session_of(command.id))
     if session is not None:
         catalog.sessions.remove(session)
@@ -83,32 +91,32 @@ def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
 
 
 def session_ended(catalog: Catalog, session_id: SessionId) -> None:
-    """End the lock session that lived as long as a session, if it was that of one."""
+    """Close the lock session that was backed by the given client session, if there is one."""
     if session_id.startswith(_SESSION):
         _end(catalog, session_id.removeprefix(_SESSION))
 
 
 def end_without_checks(catalog: Catalog, node: NodeName) -> None:
-    """Checks on a node changed: end the lock sessions that depend on one that is lost."""
+    """Close the node's lock sessions that depend on a check that is now critical or missing."""
     table = catalog.lock_sessions
     for lock_session_id in list(table.dependent.get(node, ())):
         lock_session = table.find(lock_session_id)
-        assert lock_session is not None, "whoever depends is open"
+        assert lock_session is not None, "A dependent lock session must be open."
         if any(_is_lost(catalog, node, check_id) for check_id in depends_on(lock_session)):
             close_lock_session(catalog, CloseLockSession(lock_session_id))
 
 
 def unknown_lock_session(lock_session_id: str) -> Refused:
-    """Refuse what names a lock session that is not there."""
+    """Build the refusal for a command that names a lock session that is not open."""
     return Refused(
         UnknownLockSession.code,
-        f"holder: {lock_session_id!r} is not open, it ended or never was: open one, and acquire "
-        "again",
+        f"The lock session {lock_session_id!r} has ended or never existed. Open a new lock "
+        "session and acquire the lock again.",
     )
 
 
 def _end(catalog: Catalog, lock_session_id: str) -> int:
-    """End a lock session, and let its keys go."""
+    """Remove a lock session and release or delete its keys. Return 1 if it existed, else 0."""
     table, keys = catalog.lock_sessions, catalog.keys
     lock_session = table.find(lock_session_id)
     if lock_session is None:
@@ -117,7 +125,7 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
     delay_ms = min(lock_session.lock_delay_ms, LOCK_DELAY_MS_MAX)
     for key in held:
         pair = keys.find(key)
-        assert pair is not None, "a held key is there"
+        assert pair is not None, "A locked key must exist."
         if lock_session.behavior == "delete":
             keys.drop(key, catalog.revision)
         else:
@@ -134,6 +142,6 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
 
 
 def _is_lost(catalog: Catalog, node: NodeName, check_id: str) -> bool:
-    """Whether a check on a node, or on what runs there, is critical or gone."""
+    """Return True if a check of the node or of one of its instances is critical or missing."""
     found = catalog.check_on(node, check_id)
     return found is None or found.status == "critical"

@@ -1,8 +1,8 @@
-"""Nodes: the machines or agents on which instances run, as far as anybody speaks of them.
+"""Apply the commands for nodes, which here are the machines or agents that instances run on.
 
-Somebody may register a node explicitly (``entries``); it needs no entry to have instances or
-checks.  Which instances are on a node is an index, and no part of the state: every instance names
-its node.  An instance that names none costs nothing here.
+A node can be registered explicitly (``entries``), but it needs no entry to have instances or
+checks. Each instance names its node, so the list of instances per node is a derived index and is
+not part of the replicated state. Instances without a node are not indexed.
 """
 
 from typing import Final
@@ -17,16 +17,18 @@ from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, UnknownNode
 
 NODES_MAX: Final = 100_000
+"""The maximum number of registered nodes. It bounds memory use and the size of snapshots."""
 
 
 def put_node(catalog: Catalog, command: PutNode) -> Outcome:
     entry, entries = command.entry, catalog.nodes.entries
     if not entry.name:
-        return Refused(Invalid.code, "node: the empty name stands for no node: give one")
+        return Refused(Invalid.code, "The node name must not be empty.")
     before = entries.get(entry.name)
     if before is None and len(entries) >= NODES_MAX:
         return Refused(
-            Invalid.code, f"node: {NODES_MAX} are registered, and no more may be: drop some"
+            Invalid.code,
+            f"The limit of {NODES_MAX} registered nodes has been reached. Deregister unused nodes.",
         )
     if before is None or structs.replace(entry, revision=before.revision) != before:
         entries[entry.name] = structs.replace(entry, revision=catalog.revision)
@@ -35,12 +37,13 @@ def put_node(catalog: Catalog, command: PutNode) -> Outcome:
 
 
 def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
-    """Forget a node: its instances stay, and lose its checks; the lock sessions on it end."""
+    """Remove a node's entry and checks, and close its lock sessions. Its instances remain."""
     name, entries = command.node, catalog.nodes.entries
     if name not in entries and name not in catalog.checks.nodes:
         return Refused(
             UnknownNode.code,
-            f"node: {name!r} is not registered and has no checks: it is gone, or never was",
+            f"The node {name!r} is not registered and has no checks. It was removed or never "
+            "existed.",
         )
     if name in catalog.checks.nodes:
         set_node_checks(catalog, name, ())

@@ -1,4 +1,4 @@
-"""A table that can be changed without changing the one that it shows, and without copying it."""
+"""A writable view of a dict that neither modifies nor copies the original."""
 
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, TypeVar, cast
@@ -8,10 +8,10 @@ V = TypeVar("V")
 
 
 def overlay(under: dict[K, V], wrap: Callable[[V], V] | None = None) -> dict[K, V]:
-    """Return what stands for a copy of a table, as long as the table itself does not change.
+    """Return a lazy copy of a dict, which is valid as long as the original does not change.
 
-    If its values are changed in place, ``wrap`` must do the same for one of them.
-    No value may be None.
+    If values will be mutated in place, ``wrap`` must return such a copy of a value. Values must not
+    be None.
     """
     return cast("dict[K, V]", _Overlay(under, wrap))
 
@@ -23,7 +23,7 @@ class _Overlay(MutableMapping[K, V]):
         self._under = under
         self._wrap = wrap
         self._own: dict[K, V | None] = {}
-        """None stands for a key that was removed."""
+        """The local changes. A value of None marks a deleted key."""
         self._count = len(under)
 
     def get(self, key: K, default: Any = None) -> Any:

@@ -1,10 +1,12 @@
-"""What belongs to which identity: it counts against that identity's quota, and ends with it.
+"""Track the owner of each resource, for enforcing quotas and for cleaning up after revocation.
 
-An instance, a key or a session belongs to the identity that wrote it last.  Admins have no quota
-and take nothing over: they own only what they create.  A command that makes nothing larger is never
-refused, so an identity at its limit can still renew, change and remove what it has.
+An instance, key or session belongs to the identity that last wrote it. Admins have no quota and
+never take over ownership, so they own only the resources that they create. A command that does not
+increase usage is never refused, so an identity at its limit can still renew, update and delete its
+resources.
 
-Invariant: between two entries, ``owned`` names only what exists, and ``totals`` are its sums.
+Invariant: between log entries, ``owned`` contains only existing resources, and ``totals`` contains
+their sums.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,14 +38,20 @@ KEY: Final = "\0key"
 SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
 _ROW_BYTES: Final = 512
-"""What the tables take for anything, however small it is."""
+"""The fixed cost charged for every resource, which accounts for the table overhead."""
 _LOCK_SESSION_BYTES: Final = 8 << 10
-"""More than one takes, so that no identity can open all that a registry may have."""
+"""The cost charged for a lock session.
+
+It exceeds the real size, so that one identity cannot use up the registry's lock session limit.
+"""
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
-    """Whether all of these register again what an identity owns, at the same size; most do."""
+    """Return True if the commands only re-register the identity's instances at the same size.
+
+    This is the common case, and it requires no quota accounting.
+    """
     for command in commands:
         if type(command) is not Register:
             return False
@@ -60,7 +68,7 @@ def run_as_owner(
     command: Command,
     run: Callable[[Catalog, Any], Outcome],
 ) -> Outcome:
-    """Run a command unless it exceeds the quota, and record who owns what it has written."""
+    """Run a command unless it exceeds the quota, and record the owner of the written resources."""
     owners = catalog.owners
     if changes_no_share(owners, acts_for.name, [command]):
         return run(catalog, command)
@@ -73,14 +81,14 @@ def run_as_owner(
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
         for (thing, share), was in zip(claims.items(), before, strict=True):
-            # A key stays as it is if a condition does not hold, which is no refusal.
+            # A failed condition leaves a key unchanged without causing a refusal.
             if thing[0] != KEY or _find(catalog, thing) is not was:
                 owners.put(thing, share)
     return outcome
 
 
 def release_what_ended(catalog: Catalog) -> None:
-    """Forget the keys and sessions that an entry has removed."""
+    """Release the quota of the keys and sessions that the current log entry removed."""
     applied = catalog.applied
     things = [(SESSION, session) for session in applied.reattached]
     if applied.touched is not None:
@@ -91,7 +99,7 @@ def release_what_ended(catalog: Catalog) -> None:
 
 
 def _claims(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
-    """The shares of what a command writes, as they are if it succeeds."""
+    """Return the quota usage that each resource written by the command will have on success."""
     match command:
         case Register(instance):
             checks = [state.check for state in catalog.checks.own((instance.service, instance.id))]
@@ -126,7 +134,10 @@ def _claim_of_instance(
 def _claim_of_check(
     catalog: Catalog, name: str, command: PutCheck | DropCheck
 ) -> dict[Thing, Share]:
-    """A check counts for the owner of its instance.  Operating a service makes no owner."""
+    """Charge a check to the owner of its instance.
+
+    An identity that may only operate the service never becomes the owner.
+    """
     key = command.service, command.id
     record = (catalog.service(command.service) or {}).get(command.id)
     share, writer = catalog.owners.owned.get(key), catalog.identities.by_name.get(name)
@@ -143,7 +154,10 @@ def _claim_of_check(
 
 
 def _without_takeovers(catalog: Catalog, claims: dict[Thing, Share]) -> dict[Thing, Share]:
-    """An admin who mends an instance must not take it along when he is revoked."""
+    """Adjust an admin's claims so that existing resources keep their owner.
+
+    Otherwise, revoking an admin would also remove every instance that the admin had edited.
+    """
     retained: dict[Thing, Share] = {}
     for thing, share in claims.items():
         before = catalog.owners.owned.get(thing)

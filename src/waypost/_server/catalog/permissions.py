@@ -1,8 +1,8 @@
-"""Decides who may do what: one rule for each command and for each request of a native client.
+"""The authorization rules for commands and native protocol requests.
 
-What has no rule is an admin's alone.  A rule looks at the grants and at the command, and at nothing
-else, so it says the same on every node.  Where a command does not tell which services or keys it
-touches, the grant must be for all of them.
+Any command or request without a rule requires an admin. A rule depends only on the grants and the
+command, so it gives the same result on every node. If a command does not name the services or keys
+that it affects, the grant must cover all of them.
 """
 
 from collections.abc import Callable
@@ -42,27 +42,40 @@ from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers
 from waypost.errors import Denied, Invalid
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service
 
-NEEDS_TOKEN: Final = "this needs a token: give one in $WAYPOST, as 'wpt_...@host:port'"
+NEEDS_TOKEN: Final = (
+    "Set $WAYPOST to a connection string with a token, such as 'wpt_...@host:port'."
+)
 _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
 _LOCK_SESSION: Final = "holder:"
 _SEAL_DIGITS: Final = 12
+"""The length of the identity hash in a lock session id. It fills the last group of a UUID."""
 _ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
-"""Metadata with further names, with commas between them, under which an instance is found."""
+"""The metadata keys that list comma-separated aliases under which an instance can be resolved."""
+
+
+class OperationDenied(Denied):
+    """A permission error that records the denied operation for the access log."""
+
+    def __init__(self, operation: str, message: str) -> None:
+        super().__init__(message)
+        self.operation = operation
 
 
 def session_of(identity: str, session: str) -> str:
-    """The id in the catalog of a session that an identity calls ``session``.
+    """Return the catalog id of an identity's session.
 
-    What others call their sessions never leads there, so it is of no use to know an id.
+    The id is prefixed with the identity name, so other identities cannot use the session even if
+    they know its id.
     """
     return f"{_OWNED_SESSION}{identity}:{session}"
 
 
 def lock_session_id_of(identity: str, random: bytes) -> str:
-    """Make 10 random bytes an id for a lock session of an identity: a UUID, as clients expect.
+    """Build a lock session id from 10 random bytes, formatted as the UUID that clients expect.
 
-    Its end follows from the identity, so that everybody may know the id, and only one may use it.
+    The last group is a hash that binds the id to the identity. The id can therefore be public, and
+    still only this identity can use it.
     """
     assert len(random) == 10
     digits = random.hex()
@@ -76,7 +89,7 @@ def _seal(identity: str, head: str) -> str:
 
 
 def may(identity: Identity, command: Command | Operation) -> bool:
-    """Whether an identity may give this command."""
+    """Return True if the identity is allowed to run the command."""
     if identity.grants.admin:
         return True
     rule = COMMAND_RULES.get(type(command))
@@ -84,7 +97,10 @@ def may(identity: Identity, command: Command | Operation) -> bool:
 
 
 def subject_of(command: Command) -> tuple[str, str] | None:
-    """All that ``may`` looks at in a usual registration, so that its answer can be kept."""
+    """Return the key for caching the result of ``may``, or None if it cannot be cached.
+
+    Only registrations without aliases are cacheable.
+    """
     if type(command) is Register:
         instance = command.instance
         if instance.meta.keys().isdisjoint(_ALIASES) and "mcp-0" not in instance.meta:
@@ -93,25 +109,27 @@ def subject_of(command: Command) -> tuple[str, str] | None:
 
 
 def may_request(identity: Identity, kind: int, service: ServiceName = "") -> bool:
-    """Whether an identity may send this kind of native request, about this service if any."""
+    """Return True if the identity may send this kind of native request for the given service."""
     if identity.grants.admin:
         return True
     rule = REQUEST_RULES.get(kind)
     return rule is not None and rule(identity.grants, service)
 
 
-def denied(identity: Identity, what: str) -> Denied:
-    """The error for something that an identity may not do."""
+def denied(identity: Identity, what: str) -> OperationDenied:
+    """Build the error for an operation that the identity is not allowed to perform."""
     if identity.name in WITHOUT_TOKEN:
-        return Denied(f"{what}: {NEEDS_TOKEN}")
-    return Denied(
-        f"{what}: {identity.name!r} may not do this: an admin can allow it, with 'waypost allow "
-        f"{identity.name} --replace' and all that it may do"
+        return OperationDenied(what, f"This operation requires a token: {what}. {NEEDS_TOKEN}")
+    return OperationDenied(
+        what,
+        f"The identity {identity.name!r} lacks permission for this operation: {what}. An admin "
+        f"can grant it by running 'waypost allow {identity.name} --replace' with the full list of "
+        "grants.",
     )
 
 
 def what_it_does(command: Command | Operation) -> str:
-    """Say what a command does to which services or keys, for people."""
+    """Describe a command and its services or keys for use in an error message."""
     if isinstance(command, RegisterChecked):
         command = command.register
     names = [getattr(command, "service", ""), getattr(command, "key", "")]
@@ -129,7 +147,7 @@ def _may_change(grants: Grants, service: ServiceName) -> bool:
 
 
 def _may_see(grants: Grants, service: ServiceName) -> bool:
-    """Whether it may see a service; the empty name stands for all of them."""
+    """Return True if the grants allow reading a service. An empty name means all services."""
     return covers(grants.resolve, service) or _may_change(grants, service)
 
 
@@ -147,17 +165,18 @@ def _aliases(instance: Instance) -> list[str]:
         return []
     texts = [instance.meta.get(key, "") for key in _ALIASES]
     names = [name.strip().lower() for text in texts for name in text.split(",")]
-    if text := text_of(instance, "mcp"):  # whoever has a server's name gets its calls
-        with suppress(Invalid):  # the door ignores it, too
+    if text := text_of(instance, "mcp"):  # Using a server's name attracts its calls.
+        with suppress(Invalid):  # The API also ignores an invalid description.
             name = read_description("mcp", text).name.lower()
-            # The service team-a/clock may call itself com.example.team-a/clock.
+            # The service team-a/clock may use the name com.example.team-a/clock without another
+            # grant.
             if not ("/" in instance.service and name.split(".", 2)[2:] == [instance.service]):
                 names.append(validate_service(name.partition("/")[2]))
     return list(filter(None, names))
 
 
 def _may_use_session(identity: Identity, session: str) -> bool:
-    """Whether a session is its own, or keeps nothing alive but what it may register."""
+    """Return True if the identity owns the session, or may register the instance that it leases."""
     if session.startswith(_LEASE):
         return covers(identity.grants.register, _leased(session))
     if session.startswith(_LOCK_SESSION):
@@ -167,13 +186,16 @@ def _may_use_session(identity: Identity, session: str) -> bool:
 
 
 def _leased(session: str) -> ServiceName:
-    """The service of the one instance that a lease keeps registered; empty for other sessions."""
+    """Return the service of a single-instance lease session, or "" for any other session."""
     is_lease = session.startswith(_LEASE)
     return session.removeprefix(_LEASE).rpartition("/")[0] if is_lease else ""
 
 
 def _may_end_session(identity: Identity, command: Detach) -> bool:
-    """Whoever may remove an instance ends its lease, too."""
+    """Return True if the identity may end the session.
+
+    Permission to remove an instance includes permission to end its lease.
+    """
     service = _leased(command.session)
     if service:
         return _may_change(identity.grants, service)
@@ -181,7 +203,7 @@ def _may_end_session(identity: Identity, command: Detach) -> bool:
 
 
 def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportCheck) -> bool:
-    if not command.service:  # it is a node's, and so of all services on it
+    if not command.service:  # A node check affects every service on the node.
         return covers_all(identity.grants.operate, "")
     return _may_change(identity.grants, command.service)
 
@@ -191,9 +213,10 @@ def _may_operate_all(identity: Identity, _: object) -> bool:
 
 
 def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck) -> bool:
-    """It names a node, and not the services that are on it.
+    """Return True if the identity may run a transaction operation on a node.
 
-    Checks have addresses and output, in which there may be passwords.
+    The operation does not name its services, so the grant must cover all services. Reading a check
+    requires the operate grant, because its target and output may contain passwords.
     """
     grants = identity.grants
     is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
@@ -204,7 +227,7 @@ def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck)
 
 
 def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
-    """Whether it is its own; who may lock all keys may use that of anybody."""
+    """Return True if the identity owns the lock session or has a grant for all keys."""
     keys = identity.grants.keys
     if not keys or covers_all(keys, ""):
         return bool(keys)
@@ -259,11 +282,11 @@ def _always(_: Grants, __: ServiceName) -> bool:
 
 
 REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
-    # The commands in these have rules of their own.
+    # The commands in these requests are authorized individually.
     wire.WRITE: _always,
     wire.ATTACH: _always,
     wire.DETACH: _always,
-    # These are about the connection and what is open on it.
+    # These requests concern only the connection and its open watches.
     wire.HELLO: _always,
     wire.UNWATCH: _always,
     wire.SEEN: _always,
@@ -272,15 +295,15 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.PONG: _always,
     wire.STATUS: _always,
     wire.CERTIFICATE: _always,
-    # These leave out what the identity may not see.
+    # The responses to these requests are filtered by the identity's grants.
     wire.LIST: _always,
     wire.INSPECT: _always,
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
-    # Checks have addresses and output, in which there may be passwords.
+    # Check targets and output may contain passwords.
     wire.CHECKS: _may_change,
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,
     wire.LOAD: _may_change,
 }
-"""CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS are for admins."""
+"""The rule for each request kind. CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS require an admin."""

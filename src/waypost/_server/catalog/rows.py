@@ -1,10 +1,11 @@
-"""Rows: records as the catalog keeps them, which is as their bytes in MessagePack.
+"""Encode records as *rows*, the MessagePack bytes in which the catalog stores them.
 
-A record as objects is eight blocks of memory, and a row is one of less than half their size.  The
-history and snapshots take a row as it is, and the compiled part builds one from the bytes of a
-command without making any objects.  Whoever reads a record decodes it.
+A decoded record needs eight allocations, while a row needs one and less than half the memory. The
+history and snapshots store rows unchanged, and the C extension builds a row directly from the bytes
+of a command. Records are decoded on every read.
 
-Invariant: a row is exactly what ``pack`` gives for its record, so rows are the same on every node.
+Invariant: a row is exactly the output of ``pack`` for its record, so rows are identical on every
+node.
 """
 
 from collections.abc import Callable, Iterator
@@ -21,14 +22,14 @@ unpack: Final = msgspec.msgpack.Decoder(Record).decode
 
 
 def has_address_of(row: Row, instance: Instance) -> bool:
-    """Whether a row is of this instance, with the same host and port.  It is not decoded."""
-    # The fields follow the heads of two arrays in a row, and that of one array here.
+    """Return True if a row has the instance's service, id, host and port, without decoding it."""
+    # These fields follow two array headers in a row, but only one header in ``fields``.
     fields = pack((instance.service, instance.id, instance.host, instance.port))
     return row.startswith(fields[1:], 2)
 
 
 class Records:
-    """The records of some services as they were at one revision, decoded as they are read."""
+    """The records of a set of services at one revision, decoded lazily."""
 
     def __init__(self, by_service: dict[ServiceName, list[Row]]) -> None:
         self._by_service = by_service

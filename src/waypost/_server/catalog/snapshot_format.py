@@ -1,9 +1,9 @@
-"""The whole catalog as bytes, and back.
+"""Serialize the whole catalog to a snapshot, and load it again.
 
-Format, version 7.  A stream of frames, each ``length (u32 big-endian), checksum (u32 big-endian),
-payload``.  The checksum is the CRC-32 of the payload continued from that of the frame before, so
-that a frame that is missing, repeated or moved is noticed as surely as one that is damaged.  A
-payload is a positional MessagePack array that begins with its kind:
+A version 7 snapshot is a stream of frames, each ``length (u32 big-endian), checksum (u32
+big-endian), payload``. The checksum is the CRC-32 of the payload, seeded with the checksum of the
+previous frame, so missing, repeated and reordered frames are detected as well as damaged ones. A
+payload is a positional MessagePack array whose first element is the frame kind:
 
     0 Head      [0, "waypost catalog", 7, revision, now_ms, serial, services, instances, sessions,
                  clients, has keyspace, check rows, checks revision, nodes revision]
@@ -14,30 +14,35 @@ payload is a positional MessagePack array that begins with its kind:
     5 Checked   [5, [[service, id, declared health, why, [check, ...]], ...]]
     6 Checks    [6, [[node, [check, ...]], ...]]
     7 Nodes     [7, [node, ...]]
-    8 Revisions [8, [[service, revision of its checks], ...]]
-    16 Keyspace [16, revision, forgotten, of lock sessions, events fired, pairs, rows, [event, ...]]
+    8 Revisions [8, [[service, checks revision], ...]]
+    16 Keyspace [16, revision, forgotten, lock sessions revision, events fired, pairs, rows,
+                 [event, ...]]
     17 Pairs    [17, [pair, ...]]
-    18 Rows     [18, [lock session, ...], [[key held back, until], ...], [[grave, revision], ...]]
-    19 Access   [19, revision, whether grants are enforced, identities, trust, things owned]
-    20 Who      [20, [identity, ...]]
-    21 Owned    [21, [[thing, share], ...]]
-    22 Block    [22, block of the history]
-    23 Latest   [23, floor of the history, its time, [changes of an entry, ...]]
+    18 Rows     [18, [lock session, ...], [[key, end of lock delay], ...],
+                 [[tombstone, revision], ...]]
+    19 Access   [19, revision, whether grants are enforced, identities, trust, owned resources]
+    20 Identity [20, [identity, ...]]
+    21 Owned    [21, [[resource, quota usage], ...]]
+    22 Block    [22, history block]
+    23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
 
-Access, Who and Owned follow the Head, and the history comes last: its Blocks, and one Latest.
+The frames appear in this order:
 
-A snapshot without the history is version 6, or version 4 for a registry that was never secured,
-which has no Access either.  Version 5 had neither trust nor owners.  All of them are still read.
+1. One Head, which contains the counts that the loader uses to verify completeness.
+2. Access, Identity and Owned.
+3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
+4. Sessions, Windows and Bulk.
+5. Records. A large service spans consecutive frames, and the first one lists its orphans.
+6. Checked, Checks, Nodes and Revisions.
+7. The history, which consists of Block frames and one Latest.
 
-One Head, then the keyspace (only if anybody ever used it), its rows, all lock sessions first, and
-its pairs by key, then the sessions, then the last writes of clients, then the services, then checks
-and nodes; a service with many instances takes several frames in a row, the first of which lists its
-orphans.  The stream ends when the counts of the Head are reached.  Sessions, clients, services,
-instances, orphans and checks come in the order in which the catalog has them: that order is part of
-the state, and a catalog that was read back goes on to give the same bytes as one that was never
-written.
+A snapshot without the history has version 6. If the registry was also never secured, it has version
+4 and no Access frame. Version 5 lacked the trust state and the owners. All of these can be loaded.
 
-What a session holds is not in it, since each record names its session.
+Sessions, clients, services, instances, orphans and checks are written in catalog order. That order
+is part of the state, so a loaded catalog produces the same future snapshots as the original.
+
+The list of each session's instances is not stored, because it can be rebuilt from the records.
 """
 
 from collections.abc import Iterable, Iterator
@@ -83,15 +88,22 @@ VERSION: Final = 4
 VERSION_WITH_IDENTITIES: Final = 6
 VERSION_WITH_HISTORY: Final = 7
 CHUNK_BYTES: Final = 128 * 1024
-"""A chunk is handed out as soon as it has this many: two milliseconds of work at most."""
+"""The target size of a snapshot chunk. Encoding one chunk takes at most two milliseconds."""
 _ROWS_PER_FRAME: Final = 256
+"""The maximum number of rows per frame. It keeps each frame quick to encode and decode."""
 _CHECKED_PER_FRAME: Final = 64
-"""With 64 checks of 12 KiB in each, still below what a frame may take."""
+"""The maximum number of check owners per frame.
+
+A frame stays below ``FRAME_BYTES_MAX`` even if every owner has 64 checks of 12 KiB.
+"""
 _OUTCOMES_PER_FRAME: Final = 4_096
+"""A frame is closed at this many outcomes, which is the size of the largest write."""
 _VALUE_BYTES_PER_FRAME: Final = 64 * 1024
+"""A frame is closed at this many value bytes, so that large values do not make it slow to write."""
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
-"""Above what 256 records at all their limits can take; more is damage."""
+"""The largest valid frame. It exceeds 256 records of maximum size, so more indicates corruption."""
 _HEADER_BYTES: Final = 8
+"""The size of a frame header, which has a 4-byte length and a 4-byte checksum."""
 _Row = TypeVar("_Row")
 
 
@@ -156,7 +168,7 @@ class _CheckRevisions(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=Fa
 
 
 class _Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
-    """What there is once of keys, lock sessions and events, and how many there are of the rest."""
+    """The header of the key-value section, with its revisions, row counts and events."""
 
     revision: Revision
     forgotten: Revision
@@ -225,20 +237,22 @@ _decoder = msgspec.msgpack.Decoder(_Payload)
 def dump(
     catalog: Catalog, *, chunk_bytes: int = CHUNK_BYTES, with_history: bool = True
 ) -> Iterator[bytes]:
-    """Write the catalog as it is at this call, in chunks, while it may go on changing.
+    """Serialize the catalog's current state as an iterator of chunks.
 
-    A reader that stops early should close the iterator, or drop it.
+    The catalog may be modified during the iteration without affecting the result. A caller that
+    stops early should close the iterator or drop its reference to it.
     """
     chunks = _dump(catalog, chunk_bytes, with_history)
-    # Up to its first yield, which is where the capture begins and from where ``finally`` holds.
+    # Advance to the first yield, so that the capture starts now and the ``finally`` block is
+    # active.
     next(chunks)
     return chunks
 
 
 def digest(catalog: Catalog) -> bytes:
-    """Tell 16 bytes that two catalogs share if, and only if, they are in the same state.
+    """Return a 16-byte hash of the catalog's state, for comparing replicas.
 
-    The history does not count: it begins later at a node that started from an older snapshot.
+    The history is excluded, because it starts later on a node that loaded an older snapshot format.
     """
     state = blake2b(digest_size=16)
     for chunk in dump(catalog, with_history=False):
@@ -247,9 +261,10 @@ def digest(catalog: Catalog) -> bytes:
 
 
 def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
-    """Read back what ``dump`` wrote, however the bytes were cut since.
+    """Rebuild a catalog from the output of ``dump``. The chunk boundaries do not matter.
 
-    Raise ``CorruptData`` if they are not all there, or are not what was written.
+    Raises:
+        CorruptData: The data is incomplete or damaged.
     """
     loader = _Loader(changes_max)
     for payload in _payloads(chunks):
@@ -286,7 +301,7 @@ def _captured(
     sessions: Capture[int, list[Session]],
     with_history: bool,
 ) -> Iterable[_Payload]:
-    """Hold on to the rest of the catalog as it is now, and go through its frames later."""
+    """Copy the remaining catalog state now, and return a lazy iterable of its frames."""
     checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
     lock_sessions, events = catalog.lock_sessions, catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
@@ -359,7 +374,7 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
 
 
 def _pair_frames(chunks: list[list[Pair]]) -> Iterator[_Payload]:
-    """Cut them where the values are long enough, too, so that no frame is slow to write."""
+    """Group pairs into frames, limiting both their number and the total size of their values."""
     pairs: list[Pair] = []
     size = 0
     for pair in chain.from_iterable(chunks):
@@ -441,7 +456,9 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
         while len(data) - start >= _HEADER_BYTES:
             size = int.from_bytes(data[start : start + 4], "big")
             if size > FRAME_BYTES_MAX:
-                raise _damaged(f"frame {number} claims {size} bytes, at most {FRAME_BYTES_MAX}")
+                raise _damaged(
+                    f"frame {number} declares {size} bytes, but the limit is {FRAME_BYTES_MAX}"
+                )
             end = start + _HEADER_BYTES + size
             if end > len(data):
                 break
@@ -452,16 +469,16 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
             try:
                 yield _decoder.decode(payload)
             except msgspec.DecodeError as error:
-                raise _damaged(f"frame {number} cannot be read: {error}") from error
+                raise _damaged(f"frame {number} cannot be decoded ({error})") from error
             start = end
             number += 1
         rest = bytes(data[start:])
     if rest:
-        raise _damaged(f"it ends within frame {number}")
+        raise _damaged(f"it is truncated in frame {number}")
 
 
 class _Loader:
-    """Puts a catalog together, frame by frame."""
+    """Rebuilds a catalog from snapshot frames."""
 
     def __init__(self, changes_max: int) -> None:
         self._catalog = Catalog(History(changes_max=changes_max))
@@ -475,10 +492,10 @@ class _Loader:
         self._orphans = 0
 
     def take(self, payload: _Payload) -> None:
-        """Add what one frame holds."""
+        """Add the contents of one frame to the catalog."""
         catalog = self._catalog
         if self._head is None and not isinstance(payload, _SnapshotHead):
-            raise _damaged("its head is missing")
+            raise _damaged("its header is missing")
         match payload:
             case _SnapshotHead():
                 self._take_head(payload)
@@ -513,7 +530,7 @@ class _Loader:
                 self._check_rows += len(payload.rows)
 
     def finish(self) -> Catalog:
-        """Check that all is there, and hand it over."""
+        """Verify that the snapshot was complete, and return the catalog."""
         head, catalog = self._head, self._catalog
         if head is None:
             raise _damaged("it is empty")
@@ -527,16 +544,16 @@ class _Loader:
         claimed = (head.services, head.instances, head.sessions, head.clients)
         if found != claimed:
             raise _damaged(
-                f"services, instances, sessions and clients are {found}, and its head says "
-                f"{claimed}"
+                f"the counts of services, instances, sessions and clients are {found}, but its "
+                f"header declares {claimed}"
             )
         if self._check_rows != head.check_rows:
             raise _damaged(
-                f"checks and nodes have {self._check_rows} rows, and its head says "
+                f"it has {self._check_rows} check and node rows, but its header declares "
                 f"{head.check_rows}"
             )
         if self._orphans != services.orphan_count:
-            raise _damaged("the orphans are not those of its records")
+            raise _damaged("its list of orphans does not match its records")
         self._check_keyspace(claimed=head.has_keyspace)
         self._check_access(claimed=head.version > VERSION)
         if head.version < VERSION_WITH_HISTORY:
@@ -547,11 +564,12 @@ class _Loader:
 
     def _take_head(self, head: _SnapshotHead) -> None:
         if self._head is not None:
-            raise _damaged("a second one begins in it")
+            raise _damaged("it contains a second header")
         if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_HISTORY:
             raise CorruptData(
-                f"snapshot: it says {head.magic!r}, version {head.version}, and this release reads "
-                f"{MAGIC!r}, version {VERSION_WITH_HISTORY}: use the release that wrote it"
+                f"The snapshot has format {head.magic!r}, version {head.version}, but this "
+                f"release reads {MAGIC!r} up to version {VERSION_WITH_HISTORY}. Use the release "
+                "that wrote it."
             )
         self._head, catalog = head, self._catalog
         catalog.revision, catalog.now_ms, catalog.serial = head.revision, head.now_ms, head.serial
@@ -567,7 +585,10 @@ class _Loader:
     def _take_windows(self, payload: _Windows) -> None:
         for client, fields in payload.windows:
             if not fields or len(fields) % FIELDS or len(fields) > FIELDS * WRITES_PER_CLIENT:
-                raise _damaged(f"client {client!r} has {len(fields)} fields of its writes")
+                raise _damaged(
+                    f"the write window of client {client!r} has an invalid length of "
+                    f"{len(fields)} fields"
+                )
             self._catalog.origins.restore_window(client, fields)
 
     def _take_records(self, payload: _Records) -> None:
@@ -583,11 +604,16 @@ class _Loader:
             if session_id:
                 session = find(session_id)
                 if session is None:
-                    raise _damaged(f"session {session_id!r} of an instance of {name!r} is missing")
+                    raise _damaged(
+                        f"an instance of {name!r} refers to the missing session {session_id!r}"
+                    )
                 session.held.extend((name, instance_id))
             elif record.suspect:
                 if instance_id not in service.orphans:
-                    raise _damaged(f"{instance_id!r} of {name!r} is an orphan, and not listed")
+                    raise _damaged(
+                        f"instance {instance_id!r} of {name!r} is an orphan but is not listed "
+                        "as one"
+                    )
                 self._orphans += 1
             service.rows[instance_id] = pack(record)
             if record.instance.node:
@@ -599,7 +625,9 @@ class _Loader:
             case _Checked():
                 for service, instance_id, declared, why, states in payload.rows:
                     if instance_id not in self._services.get(service, ()):
-                        raise _damaged(f"{instance_id!r} of {service!r} has checks, and is missing")
+                        raise _damaged(
+                            f"it has checks for the missing instance {instance_id!r} of {service!r}"
+                        )
                     node = self._services[service][instance_id].instance.node
                     checked = CheckedInstance(declared, why, states, node)
                     checks.store((service, instance_id), checked)
@@ -617,14 +645,14 @@ class _Loader:
         keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions
         if isinstance(payload, _Keyspace):
             if self._keyspace is not None:
-                raise _damaged("a second keyspace begins in it")
+                raise _damaged("it contains a second keyspace")
             self._keyspace, events = payload, self._catalog.events
             keys.revision, keys.forgotten = payload.revision, payload.forgotten
             lock_sessions.revision = payload.lock_sessions_revision
             events.count = payload.events_fired
             events.latest.extend(payload.events)
         elif self._keyspace is None:
-            raise _damaged("keys or their rows come before their keyspace")
+            raise _damaged("key data precedes the keyspace header")
         elif isinstance(payload, _KeyspaceRows):
             for lock_session in payload.lock_sessions:
                 lock_sessions.put(lock_session)
@@ -636,32 +664,36 @@ class _Loader:
         else:
             for pair in payload.pairs:
                 if pair.holder and lock_sessions.find(pair.holder) is None:
-                    raise _damaged(f"holder {pair.holder!r} of key {pair.key!r} is missing")
+                    raise _damaged(
+                        f"key {pair.key!r} is held by the missing lock session {pair.holder!r}"
+                    )
                 keys.restore_pair(pair)
 
     def _check_keyspace(self, *, claimed: bool) -> None:
         keyspace = self._keyspace
         if claimed != (keyspace is not None):
-            raise _damaged("its head and its keyspace contradict each other")
+            raise _damaged("its header and its keyspace contradict each other")
         found = len(self._catalog.keys), self._keyspace_rows
         if keyspace is not None and found != (keyspace.pairs, keyspace.rows):
             raise _damaged(
-                f"its keys and their rows are {found}, and it says "
-                f"{(keyspace.pairs, keyspace.rows)}"
+                f"the counts of keys and keyspace rows are {found}, but the keyspace header "
+                f"declares {(keyspace.pairs, keyspace.rows)}"
             )
 
     def _check_access(self, *, claimed: bool) -> None:
         table, access = self._catalog.identities, self._access
         found = -1 if access is None else access.identities
         if claimed != (access is not None) or found not in (-1, len(table.by_name)):
-            raise _damaged("not all of its identities are there")
+            raise _damaged("some of its identities are missing")
         if access is not None:
             if access.owned != len(self._catalog.owners.owned):
-                raise _damaged("not all of its owners are there")
+                raise _damaged("some of its owners are missing")
             self._catalog.trust = access.trust
             table.revision, table.is_enforced = access.revision, access.is_enforced
             table.recount()
 
 
 def _damaged(what: str) -> CorruptData:
-    return CorruptData(f"snapshot: {what}: load an older one, or copy one from another node")
+    return CorruptData(
+        f"The snapshot is corrupt: {what}. Load an older snapshot, or copy one from another node."
+    )

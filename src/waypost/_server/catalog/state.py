@@ -1,4 +1,4 @@
-"""The data of the catalog and the methods that read it. ``apply`` changes it."""
+"""The catalog's data and read methods. All modifications go through the ``apply`` module."""
 
 from collections.abc import Iterator, Mapping
 
@@ -26,7 +26,7 @@ from waypost.model import Change, Health, InstanceId, Record, Revision, ServiceN
 
 
 class Touched(msgspec.Struct):
-    """What one entry changed of keys, lock sessions and events, for those who wait for it."""
+    """The keys, lock sessions and events that one log entry changed."""
 
     keys: dict[str, None] = {}
     lock_sessions: bool = False
@@ -34,53 +34,56 @@ class Touched(msgspec.Struct):
 
 
 class Applied(msgspec.Struct):
-    """What came of one entry; filled in while it is applied."""
+    """The outcomes and effects of one log entry, collected while the entry is applied."""
 
     outcomes: list[list[Outcome]] = []
-    """Parallel to the parts of the batch."""
+    """The outcomes of each write in the batch, in order."""
     entry: EntryChanges = msgspec.field(default_factory=EntryChanges)
-    """What it changed of instances: what watchers are told, and the history keeps."""
+    """The instance changes, which are sent to watchers and added to the history."""
     changed: dict[ServiceName, None] = {}
-    """The services of these instances."""
+    """The services whose instances changed."""
     repeated: dict[int, Revision] = {}
-    """Of the parts that an earlier entry had too, by their number: its revision."""
+    """Maps the position of each duplicate write to the revision at which it was first applied."""
     touched: Touched | None = None
-    """Which keys, if any."""
+    """The changes to keys, lock sessions and events, or None if there were none."""
     rechecked: dict[ServiceName, None] = {}
-    """Of which services a check changed, or a node; the empty name stands for a node itself."""
+    """The services whose checks or nodes changed. The key "" means that a node changed."""
     reattached: list[SessionId] = []
-    """Sessions that are attached anew, wherever that is, or have ended."""
+    """The sessions that were attached to any node, or that ended."""
     superseded: list[tuple[Record, int]] = []
-    """Instances that another session took over: as they were, and their present incarnation."""
+    """The previous record and new incarnation of each instance that another session took over."""
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
-    """The writes that say for whom they are, with what came of them."""
+    """The writes that were made on behalf of an identity, with their outcomes."""
     has_new_access: bool = False
-    """Whether an identity, the mode, or the trust in nodes has changed."""
+    """Whether the identities, the security mode or the trusted nodes changed."""
 
     def touch(self) -> Touched:
-        """Begin to tell of keys, lock sessions and events, or go on."""
+        """Return ``touched``, creating it on first use."""
         if self.touched is None:
             self.touched = Touched()
         return self.touched
 
 
 class Catalog:
-    """All that the registry knows, as of ``revision``.
+    """The complete state of the registry at ``revision``.
 
-    Invariants: the session of a record is open, and its ``held`` lists the record; no incarnation
-    and no attachment is above ``serial``; the lock session that holds a key is open.
+    Invariants:
+
+    - A record's session is open and lists the record in ``held``.
+    - No incarnation or attachment is greater than ``serial``.
+    - A lock session that holds a key is open.
     """
 
     spans_sites = False
-    """Whether a name may stand for another service than itself: see ``granted_as``."""
+    """Whether a name can resolve to a service with a different name. See ``granted_as``."""
 
     def __init__(self, history: History | None = None) -> None:
         self.revision: Revision = 0
-        """Index of the last entry applied."""
+        """The index of the last applied log entry."""
         self.now_ms = 0
-        """Cluster time: the highest stamp applied."""
+        """The cluster time, which is the highest timestamp of any applied entry."""
         self.serial = 0
-        """The highest incarnation or attachment given so far: no revision, and often above it."""
+        """The highest incarnation or attachment assigned so far. It may exceed ``revision``."""
         self.services = ServiceTable()
         self.sessions = SessionTable()
         self.checks = CheckTable()
@@ -94,12 +97,12 @@ class Catalog:
         self.origins = Origins()
         self.history = History() if history is None else history
         self.is_compiled = speedups.IS_ACTIVE
-        """Whether the compiled part applies what it can.  The results are the same without it."""
+        """Whether the C extension is used. The results are the same either way."""
         self.applied = Applied()
-        """What came of the last entry, or of the one that is being applied so far."""
+        """The effects of the entry being applied, or of the last entry if none is in progress."""
 
     def next_serial(self) -> int:
-        """Draw an incarnation or an attachment."""
+        """Allocate the next incarnation or attachment number."""
         self.serial = serial = max(self.serial + 1, self.revision)
         return serial
 
@@ -107,33 +110,36 @@ class Catalog:
 
     @property
     def mode(self) -> AuthMode:
-        """How far the registry is secured."""
+        """The registry's security mode."""
         if self.identities.is_enforced:
             return "enforced"
         return "mixed" if self.trust.is_secured else "open"
 
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
-        """Whether a service may be told to whoever reads this; the empty name stands for all."""
+        """Return True if the reader may see a service. An empty name means all services."""
         return True
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
-        """The services of which a caller must be allowed to resolve one, to read this name."""
+        """Return the services that grant access to a name. A resolve grant for any one suffices."""
         return (name,)
 
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
-        """Whether it has the addresses and the output of a service's checks; "" stands for all."""
+        """Return True if a service's check details are visible. An empty name means all."""
         return True
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
-        """Show a service's records by id: a live view, good until the next entry."""
+        """Return a service's records by instance id, or None if it has no instances.
+
+        The result is a live view that is valid until the next log entry is applied.
+        """
         return self.services.by_name.get(name)
 
     def service_names(self) -> list[ServiceName]:
-        """List the services that have an instance, by name."""
+        """Return the sorted names of all services that have instances."""
         return sorted(self.services.by_name)
 
     def records(self, name: ServiceName) -> Iterator[Record]:
-        """Go through the records that a service has now, while the catalog may go on."""
+        """Iterate over a service's current records. Later changes do not affect the iterator."""
         return map(unpack, self.rows(name))
 
     def rows(self, name: ServiceName) -> list[Row]:
@@ -147,45 +153,46 @@ class Catalog:
         return 0 if session is None else session.ttl_ms
 
     def service_revision(self, name: ServiceName) -> Revision | None:
-        """Tell the revision of a service's latest change; None if it has no instance."""
+        """Return the revision of a service's latest change, or None if it has no instances."""
         service = self.services.by_name.get(name)
         return None if service is None else service.revision
 
     def held(self, session: Session) -> list[Record]:
-        """List what a session keeps alive, by service and id."""
+        """Return the records that a session keeps alive, sorted by service and instance id."""
         return sorted(held_by(session, self.services), key=key_of)
 
     def declared(self, record: Record) -> tuple[Health, str]:
-        """Tell how an instance is without its checks, as its provider said or an operator, and why.
+        """Return the health and reason set by the provider or an operator, ignoring checks.
 
-        A record shows the worst of this and of what its checks found.
+        The record itself contains the worst of this health and the check results.
         """
         checked = self.checks.instances.get(key_of(record))
         return (record.health, record.why) if checked is None else (checked.declared, checked.why)
 
     def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
-        """Find a check of a node, or of what is on it."""
+        """Find a check by id among the checks of a node and of its instances."""
         of_node = self.checks.find(("", ""), node, check_id)
         if of_node is not None:
             return of_node
         for key in sorted(self.checks.owners(node, check_id)):
-            if key in self.nodes.with_id(node, key[1]):  # or it is just leaving the node
+            if key in self.nodes.with_id(node, key[1]):  # Skip an instance that is leaving.
                 return self.checks.find(key, "", check_id)
         return None
 
     def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:
-        """Tell a service's changes after a revision; None if some of them are forgotten."""
+        """Return a service's changes after a revision, or None if some may have been dropped."""
         service = self.services.by_name.get(name)
         if service is not None and service.revision <= revision:
             return []
         return self.history.since(name, revision)
 
-    # Keeping a revision of it while it goes on
+    # Snapshots and transactions
 
     def capture(self) -> tuple[Capture[ServiceName, ServiceEntry], Capture[int, list[Session]]]:
-        """Hold on to services and sessions as they are now, until ``release``.
+        """Start a point-in-time capture of the services and sessions.
 
-        Until then the windows of origins and the pieces of keys are replaced, and not changed.
+        Until ``release`` is called, the deduplication windows and key chunks are also copied on
+        write.
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
         sessions = Capture(
@@ -206,7 +213,7 @@ class Catalog:
         self.origins.is_read = self.keys.is_read = bool(self.services.captures)
 
     def overlaid(self) -> "Catalog":
-        """What a transaction is tried on: the same without keys and lock sessions."""
+        """Return an overlay for the dry run of a transaction. It has no keys or lock sessions."""
         copy = Catalog(self.history)
         copy.revision, copy.now_ms, copy.serial = self.revision, self.now_ms, self.serial
         copy.services, copy.sessions = self.services.overlaid(), self.sessions

@@ -1,13 +1,13 @@
-"""Transactions: operations on keys, nodes, services and checks, all of them or none.
+"""Apply atomic transactions on keys, nodes, services and checks.
 
-Keys are drafted (``draft``).  The others are rehearsed: the same commands run on an ``overlay`` of
-the catalog, so that each operation sees what those before it did, and nothing has to be undone.
-Only if all went through is the draft kept, and only then do the commands run on the catalog itself,
-where they come to the same.
+Key operations are staged in a ``Draft``. The other operations first run as a dry run on an overlay
+of the catalog, so each operation sees the effects of the previous ones and no rollback is needed.
+If all operations succeed, the draft is committed and the other operations run again on the real
+catalog, with the same results.
 
-So a lock session that ends with a check or a node of the transaction ends after its last operation.
-
-An instance is looked for on the node that it names; one that names none is on no node here.
+As a consequence, a lock session that depends on a check or node in the transaction ends only after
+the last operation. Instances are looked up by node, so transactions cannot address an instance that
+has no node.
 """
 
 from typing import Final
@@ -41,31 +41,31 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record
 
 OPERATIONS_MAX: Final = 128
-"""Of one transaction."""
+"""The maximum number of operations in a transaction. It matches Consul's limit."""
 IMPLIED_REVISION: Final = 1
-"""Of a node that is there without an entry."""
+"""The revision reported for a node that exists without an explicit entry."""
 CatalogOperation = OnNode | OnService | OnCheck
 
 
 class TransactionEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node, an instance, or a check with the instance that it belongs to, if to one."""
+    """A transaction result other than a key: a node, an instance, or a check and its instance."""
 
     pairs_before: int
-    """How many pairs come before it."""
+    """The number of key results that precede this result."""
     entry: NodeEntry | None = None
     record: Record | None = None
     check: CheckState | None = None
 
 
 class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What came of a transaction: nothing was done if anything missed."""
+    """The result of a transaction. If ``missed`` is not empty, nothing was changed."""
 
     pairs: list[Pair]
-    """What was read, and, without their values, what was set or checked, in order."""
+    """The key results in operation order. Only read operations include the values."""
     missed: list[tuple[int, Miss]]
-    """Which operations did not go through."""
+    """The position and failure reason of each operation that failed."""
     found: list[TransactionEntry] = []
-    """What was read or set beside keys, in order."""
+    """The node, service and check results in operation order."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -73,12 +73,12 @@ _transacted_decoder = msgspec.msgpack.Decoder(Transacted)
 
 
 def decode_transacted(outcome: bytes) -> Transacted:
-    """Read what ``Transact`` yielded."""
+    """Decode the outcome of a ``Transact`` command."""
     return _transacted_decoder.decode(outcome)
 
 
 def is_read(operation: Operation) -> bool:
-    """Whether it changes nothing."""
+    """Return True if the operation is read-only."""
     if isinstance(operation, CatalogOperation):
         return operation.verb == "get"
     return isinstance(operation, ReadKey | CheckKey)
@@ -97,18 +97,21 @@ def transact(catalog: Catalog, command: Transact) -> Outcome:
         draft.commit()
         for each in operations:
             if isinstance(each, CatalogOperation):
-                came = _operate(catalog, each, 0)
-                assert not isinstance(came, Miss), (each, came)
+                result = _operate(catalog, each, 0)
+                assert not isinstance(result, Miss), (each, result)
     return _encoder.encode(done)
 
 
 def rehearse(catalog: Catalog, operations: list[Operation]) -> Transacted:
-    """Tell what would come of a transaction, and do nothing."""
+    """Return the result that a transaction would have, without modifying the catalog."""
     return _attempt(catalog, operations)[1]
 
 
 def _cannot_miss(catalog: Catalog, operation: Operation) -> bool:
-    """Whether it sets a service whatever others of this kind do, so that it needs no rehearsal."""
+    """Return True for an unconditional service write that cannot fail.
+
+    A transaction that consists only of such operations needs no dry run.
+    """
     return (
         isinstance(operation, OnService)
         and operation.verb == "set"
@@ -124,7 +127,7 @@ def _cannot_miss(catalog: Catalog, operation: Operation) -> bool:
 def _attempt(
     catalog: Catalog, operations: list[Operation], target: Catalog | None = None
 ) -> tuple[Draft, Transacted]:
-    """Draft the operations on keys, and do the others to ``target`` or else to an overlay."""
+    """Stage the key operations, and run the others on ``target`` (by default, an overlay)."""
     draft = Draft(catalog)
     if target is None:
         others = [each for each in operations if isinstance(each, CatalogOperation)]
@@ -133,17 +136,17 @@ def _attempt(
     found: list[TransactionEntry] = []
     missed: list[tuple[int, Miss]] = []
     for number, operation in enumerate(operations):
-        came: list[Pair] | TransactionEntry | Miss | None
+        result: list[Pair] | TransactionEntry | Miss | None
         if isinstance(operation, CatalogOperation):
-            came = _operate(target, operation, len(pairs))
+            result = _operate(target, operation, len(pairs))
         else:
-            came = draft.operate(operation)
-        if isinstance(came, Miss):
-            missed.append((number, came))
-        elif isinstance(came, TransactionEntry):
-            found.append(came)
-        elif came is not None:
-            pairs += came
+            result = draft.operate(operation)
+        if isinstance(result, Miss):
+            missed.append((number, result))
+        elif isinstance(result, TransactionEntry):
+            found.append(result)
+        elif result is not None:
+            pairs += result
     return draft, Transacted([], missed) if missed else Transacted(pairs, missed, found)
 
 
@@ -183,7 +186,7 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
         return _missed(put_node(catalog, PutNode(given))) or catalog.nodes.entries[name]
     for key in catalog.nodes.on(name):
         deregister(catalog, Deregister(*key))
-    drop_node(catalog, DropNode(name))  # refused, if it was there for its instances' sake only
+    drop_node(catalog, DropNode(name))  # Refused harmlessly if the node had only instances.
     return None
 
 
@@ -228,7 +231,7 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
         owner = record.instance.service, record.instance.id, ""
     if before is not None and (before.service, before.id, before.node) != owner:
         _drop(catalog, before)
-    if before is not None and before.check.kind != "manual":  # who probes it goes on
+    if before is not None and before.check.kind != "manual":  # Keep the existing probe definition.
         given = msgspec.structs.replace(before.check, name=given.name, notes=given.notes)
     put = PutCheck(*owner, given, operation.status, operation.output)
     return _missed(put_check(catalog, put)) or catalog.check_on(node, given.id)
@@ -244,13 +247,16 @@ def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:
 
 
 def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
-    """Find the instance on a node that has one of these ids."""
+    """Find the instance on a node that has one of the given ids."""
     found = min((key for each in ids for key in catalog.nodes.with_id(node, each)), default=None)
     return None if found is None else catalog.services.record(found)
 
 
 def _is_stale(operation: CatalogOperation, revision: int) -> bool:
-    """Whether it asks for another revision; 0 is of what is not there, and nothing to delete."""
+    """Return True if the operation's compare-and-set condition fails.
+
+    A revision of 0 means that the object does not exist, in which case a conditional delete fails.
+    """
     requested = operation.cas
     return requested >= 0 and (
         requested != revision or (operation.verb == "delete" and not revision)

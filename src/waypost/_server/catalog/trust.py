@@ -1,9 +1,10 @@
-"""Which nodes the cluster trusts: its secret, its invites, and the keys of its nodes.
+"""Apply the commands that manage the cluster secret, invites and node keys.
 
-The secret is known here by its fingerprint, and an invite by its hash.  The order of the log and
-its time decide whether an invite is still good, so two nodes cannot both accept it.
+The catalog stores only the fingerprint of the secret and the hash of each invite. Log order and
+cluster time determine whether an invite is still valid, so it cannot be redeemed twice on different
+nodes.
 
-Invariants: an invite admits one key; a key that was dismissed is never admitted again.
+Invariants: an invite admits only one key, and a dismissed key is never admitted again.
 """
 
 from typing import Final
@@ -26,6 +27,7 @@ from waypost._server.catalog.tables.trust import AdmittedNode, Invite
 from waypost.errors import Rejected
 
 INVITES_MAX: Final = 256
+"""The maximum number of unexpired invites. Each change copies all of them, so the limit is low."""
 
 
 def secure(catalog: Catalog, command: Secure) -> Outcome:
@@ -36,7 +38,9 @@ def secure(catalog: Catalog, command: Secure) -> Outcome:
 
 def reopen(catalog: Catalog, _: Reopen) -> Outcome:
     if catalog.identities.is_enforced:
-        return Refused(Rejected.code, "the registry was enforced meanwhile: ask again")
+        return Refused(
+            Rejected.code, "The registry was switched to enforced mode in the meantime. Try again."
+        )
     return _change(catalog, is_secured=False, is_reopened=True)
 
 
@@ -58,7 +62,10 @@ def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
     now_ms = catalog.now_ms
     invites = {key: each for key, each in catalog.trust.invites.items() if each.until_ms > now_ms}
     if len(invites) >= INVITES_MAX:
-        return Refused(Rejected.code, f"there are {INVITES_MAX} invites: wait until some expire")
+        return Refused(
+            Rejected.code,
+            f"The limit of {INVITES_MAX} invites has been reached. Wait until some expire.",
+        )
     invites.setdefault(command.sha256, Invite(command.name, now_ms + command.lifetime_ms))
     return _change(catalog, invites=invites)
 
@@ -66,7 +73,11 @@ def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
 def admit_node(catalog: Catalog, command: AdmitNode) -> Outcome:
     trust, key = catalog.trust, command.node_key
     if key in trust.dismissed:
-        return Refused(Rejected.code, "key: this node was removed: empty its data directory")
+        return Refused(
+            Rejected.code,
+            "This node was removed from the cluster. Empty its data directory before it "
+            "joins again.",
+        )
     invites = dict(trust.invites)
     if command.invite:
         if refused := trust.refusal_of(command, catalog.now_ms):
@@ -85,7 +96,7 @@ def dismiss_node(catalog: Catalog, command: DismissNode) -> Outcome:
 
 
 _OTHER_SECRET: Final = Refused(
-    Rejected.code, "secret: the cluster has taken another one meanwhile: ask again"
+    Rejected.code, "The cluster secret changed in the meantime. Try again."
 )
 
 

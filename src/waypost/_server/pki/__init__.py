@@ -1,1 +1,1 @@
-"""Keys and certificates, by which nodes prove who they are."""
+"""The secrets, keys and certificates that authenticate nodes, operators and TLS clients."""

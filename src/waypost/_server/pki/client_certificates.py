@@ -1,8 +1,8 @@
-"""Certificates of clients that cannot send a token, such as gRPC's for xDS.
+"""Authenticate clients that use a certificate instead of a token, such as gRPC xDS clients.
 
-One that the registry has signed stands for a token.  One from an authority of the user's own
-(``--client-ca``) stands for the names in it.  Either way the result is a hash, which the table of
-identities looks up as it does that of a token.
+A certificate issued by the registry represents a token. A certificate issued by the user's own CA
+(``--client-ca``) represents its subject alternative names. In both cases the result is a hash,
+which is looked up in the identity table like a token hash.
 """
 
 import ssl
@@ -18,7 +18,7 @@ from waypost.errors import Invalid
 
 
 class ClientCertificates:
-    """The client certificates that one node takes."""
+    """The certificate authorities that a node trusts for client certificates."""
 
     def __init__(self, keys: NodeKeys, users_authority: str = "") -> None:
         self._keys = keys
@@ -29,14 +29,14 @@ class ClientCertificates:
         return [each.clients_key for each in (self._keys.present, self._keys.previous) if each]
 
     def request_certificate(self, context: ssl.SSLContext) -> None:
-        """Let a server ask its clients for a certificate.  They need not have one."""
+        """Configure a server context to request an optional client certificate."""
         own = [registry_certificate(key).public_bytes(Encoding.PEM) for key in self._signers]
         if authorities := b"".join(own).decode() + self._users:
             context.load_verify_locations(cadata=authorities)
             context.verify_mode = ssl.CERT_OPTIONAL
 
     def token_hashes_of(self, verified: bytes) -> list[bytes]:
-        """The hashes that a certificate stands for, once TLS has verified it."""
+        """Return the credential hashes for a DER certificate that TLS has already verified."""
         certificate = x509.load_der_x509_certificate(verified)
         if any(is_signed_by(certificate, key.public_key()) for key in self._signers):
             return [bytes.fromhex(str(each.value)) for each in certificate.subject]
@@ -54,8 +54,8 @@ def _read_authority(file: str) -> str:
         found = x509.load_pem_x509_certificates(Path(file).read_bytes())
     except ValueError:
         raise Invalid(
-            f"client-ca: there is no certificate in {file}: it should begin with "
-            "'-----BEGIN CERTIFICATE-----'",
+            f"The --client-ca file {file} contains no certificate. Use a PEM file that starts "
+            "with '-----BEGIN CERTIFICATE-----'.",
             field="client-ca",
         ) from None
     return b"".join(each.public_bytes(Encoding.PEM) for each in found).decode()

@@ -1,4 +1,4 @@
-"""A cluster's secret, and the keys that follow from it."""
+"""The cluster secret and the keys that are derived from it."""
 
 import secrets
 from functools import cached_property
@@ -22,55 +22,67 @@ _PREFIX: Final = "wps_"
 
 
 class ClusterSecret:
-    """One secret.  Every node that has it derives the same keys."""
+    """A cluster secret. All nodes with the same secret derive the same keys."""
 
     def __init__(self, text: str) -> None:
-        """Raises ``Invalid``, without repeating it, for a text that was cut or might be guessed."""
+        """Validate the secret and derive its keys.
+
+        Raises:
+            Invalid: The secret is truncated or too easy to guess. The message does not include it.
+        """
         _validate(text)
         self.text = text
         self.registry_key = certificates.registry_key(text.encode())
-        """Signs the certificates of nodes and of doors."""
+        """The key that signs node certificates and API server certificates."""
         self.fingerprint = certificates.fingerprint(self.registry_key)
-        """Which registry this is: 32 hexadecimal digits."""
+        """The 32 hexadecimal digits that identify the registry."""
         self.clients_key = certificates.clients_key(text.encode())
-        """Signs the certificates of clients, so that none of them passes for the registry."""
+        """The key that signs client certificates. It is separate so clients cannot pose as nodes.
+        """
         self.operator_key = certificates.derive(text.encode(), b"waypost operators", SECRET_BYTES)
         self.peer_name = certificates.derive(text.encode(), b"waypost peers", 16).hex()
-        """The server name that nodes ask each other for.  Such handshakes have their own queue."""
+        """The TLS server name (SNI) used between nodes. It selects their own handshake queue."""
 
     @cached_property
     def certificate(self) -> bytes:
-        """The certificate by which other people's clients know the registry, as PEM."""
+        """The PEM-encoded CA certificate that third-party clients use to verify the registry."""
         return certificates.registry_certificate(self.registry_key).public_bytes(Encoding.PEM)
 
 
 def generate_cluster_secret() -> str:
-    """Draw a secret for a new cluster."""
+    """Generate a new cluster secret."""
     return secret_text(_PREFIX, secrets.token_bytes(SECRET_BYTES))
 
 
 def generate_invite() -> str:
-    """Draw what one machine can exchange for the secret."""
+    """Generate an invite, which one machine can exchange for the cluster secret."""
     return secret_text(INVITE_PREFIX, secrets.token_bytes(SECRET_BYTES))
 
 
 def read_cluster_secret(file: str | Path) -> ClusterSecret:
-    """Read a secret; raises ``Invalid`` for one that is weak or was cut."""
+    """Load a cluster secret from a file.
+
+    Raises:
+        Invalid: The file cannot be read, or the secret is truncated or too easy to guess.
+    """
     try:
         return ClusterSecret(Path(file).read_text("ascii", "replace").strip())
     except OSError as error:
-        raise Invalid(f"secret: {file} cannot be read: {error.strerror}", field="secret") from None
+        raise Invalid(
+            f"The secret file {file} cannot be read: {error.strerror}.", field="secret"
+        ) from None
 
 
 def _validate(secret: str) -> None:
     if secret.startswith(_PREFIX):
         if not is_complete(_PREFIX, secret):
             raise Invalid(
-                "secret: it is not complete, or has a wrong letter: copy it again", field="secret"
+                "The cluster secret is incomplete or contains a typo. Copy it again.",
+                field="secret",
             )
     elif not is_random(secret):
         raise Invalid(
-            "secret: somebody might guess it: take what 'waypost cluster secret' prints, or at "
-            f"least {HEX_DIGITS_MIN} random hexadecimal digits",
+            "The cluster secret is too easy to guess. Use the output of 'waypost cluster "
+            f"secret', or at least {HEX_DIGITS_MIN} random hexadecimal digits.",
             field="secret",
         )

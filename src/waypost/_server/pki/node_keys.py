@@ -1,13 +1,13 @@
-"""The keys of one node, in the folder ``keys`` of its data directory, and TLS with them.
+"""Store a node's keys in the ``keys`` subdirectory of its data directory, and build TLS contexts.
 
-The node's own key never leaves the folder.  A secret of the cluster goes through four stages:
+The node's private key never leaves that directory. A cluster secret passes through four stages:
 
-    staged      the node has it, and the cluster has not decided to use it yet
-    present     the nodes prove themselves with it
-    previous    it was rotated; clients that know its fingerprint are still served
-    retired     only its fingerprint is left, by which an outdated ``--secret-file`` is recognised
+    staged      The node has the secret, but the cluster has not committed to it yet.
+    present     The nodes authenticate with the secret.
+    previous    The secret was rotated, but clients with its fingerprint are still served.
+    retired     Only the fingerprint remains, to detect an outdated ``--secret-file``.
 
-Files are written whole or not at all, and only their owner can read them.
+Files are written atomically and are readable only by their owner.
 """
 
 import asyncio
@@ -42,19 +42,19 @@ _OPTIONAL: Final = "reopened"
 
 
 class PeerCredentials(NamedTuple):
-    """What the other side of a connection has proved; both are empty if it has proved nothing."""
+    """The credentials that a peer presented over TLS. Both fields are empty if it had none."""
 
     key: bytes = b""
-    """The hash of the key that it owns."""
+    """The hash of the peer's public key."""
     fingerprint: str = ""
-    """Of the secret that it has."""
+    """The fingerprint of the peer's cluster secret."""
 
 
 class NodeKeys:
-    """What one node proves itself with, and checks other nodes by."""
+    """The keys with which a node authenticates itself and verifies its peers."""
 
     def __init__(self, data_dir: str, name: str) -> None:
-        """Read what the directory holds.  Without a directory, everything stays in memory."""
+        """Load the keys from the data directory. If ``data_dir`` is empty, keep them in memory."""
         self._folder = Path(data_dir) / KEYS if data_dir else None
         self._name = name
         self._own: ec.EllipticCurvePrivateKey | None = None
@@ -62,14 +62,14 @@ class NodeKeys:
         self.previous = next(iter(self._read(_PREVIOUS)), None)
         self.staged = {each.fingerprint: each for each in self._read(f"{_STAGED}{'?' * 32}")}
         self.given: ClusterSecret | None = None
-        """The staged secret that this node's own command line names, if there is one."""
+        """The staged secret from this node's command line, if there is one."""
         self.is_optional = self._folder is not None and (self._folder / _OPTIONAL).exists()
-        """Whether the cluster was last known to take nodes without the secret."""
+        """Whether the cluster, as last known, accepts nodes without the secret."""
         self.on_change: list[Callable[[], None]] = []
         self.accepts: ssl.SSLContext | None = None
-        """For connections that others open: nodes show a certificate, clients need none."""
+        """The TLS context for incoming connections. Only nodes need to present a certificate."""
         self.dials: dict[str, Any] = {}
-        """The options of ``create_connection`` for a connection to another node."""
+        """The TLS arguments to pass to ``create_connection`` when connecting to a peer."""
         self._by_server_name: dict[str | None, ssl.SSLContext] = {}
         self._own_operator_key = secrets.token_bytes()
         self._changed()
@@ -84,12 +84,12 @@ class NodeKeys:
 
     @property
     def fingerprint(self) -> str:
-        """Of the present secret; empty if there is none."""
+        """The fingerprint of the current secret, or "" if there is none."""
         return "" if self.present is None else self.present.fingerprint
 
     @property
     def own_key(self) -> ec.EllipticCurvePrivateKey:
-        """This node's key, which is drawn when it is first needed."""
+        """This node's private key, which is generated on first use."""
         if self._own is None:
             pem = key_pem(generate_key())
             if self._folder is not None:
@@ -102,34 +102,34 @@ class NodeKeys:
 
     @property
     def key_hash(self) -> bytes:
-        """The SHA-256 of this node's public key; empty while it proves nothing with it."""
+        """The SHA-256 of this node's public key, or b"" if the cluster has no secret."""
         return b"" if self.present is None else key_hash(self.own_key.public_key())
 
     @property
     def trusted(self) -> list[ClusterSecret]:
-        """The secrets that other nodes may prove themselves with, the present one first."""
+        """The secrets that peers may authenticate with, starting with the current secret."""
         return [each for each in (self.present, *self.staged.values()) if each is not None]
 
     def was_used(self, fingerprint: str) -> bool:
-        """Whether the cluster had the secret with this fingerprint before its present one."""
+        """Return True if the fingerprint belongs to a secret that has been rotated out."""
         return self._folder is not None and (self._folder / (_RETIRED + fingerprint)).exists()
 
     def is_outdated(self, transport: asyncio.BaseTransport) -> bool:
-        """Whether a client has asked for the registry by its previous fingerprint."""
+        """Return True if the client connected with the previous fingerprint."""
         tls = transport.get_extra_info("ssl_object")
         if tls is None or self.previous is None:
             return False
         return getattr(tls.context, "fingerprint", "") == self.previous.fingerprint
 
     def stage(self, secret: ClusterSecret) -> None:
-        """Keep a secret that the cluster may decide to use."""
+        """Store a secret that the cluster may switch to later."""
         if secret.fingerprint not in (self.fingerprint, *self.staged):
             self._write(_STAGED + secret.fingerprint, secret.text)
             self.staged[secret.fingerprint] = secret
             self._changed()
 
     def use(self, secret: ClusterSecret, previous: ClusterSecret | None = None) -> None:
-        """Prove this node with a secret from now on.  After a crash, this can be repeated."""
+        """Make a secret the current secret. It is safe to repeat this call after a crash."""
         self.previous = previous or self.present
         if self.previous is not None:
             self._write(_RETIRED + self.previous.fingerprint, "")
@@ -141,12 +141,12 @@ class NodeKeys:
         self._changed()
 
     def use_staged(self, fingerprint: str) -> None:
-        """The cluster has decided on a secret: use it, if it is among the staged ones."""
+        """Switch to the staged secret with this fingerprint, if there is one."""
         if fingerprint != self.fingerprint and fingerprint in self.staged:
             self.use(self.staged[fingerprint])
 
     def retire_previous(self) -> None:
-        """Serve no more clients that know only the previous fingerprint."""
+        """Stop serving clients that still use the previous fingerprint."""
         if self.previous is not None:
             self._remove(_PREVIOUS)
             self.previous = None
@@ -176,12 +176,12 @@ class NodeKeys:
     def _changed(self) -> None:
         self._by_server_name = {}
         for secret in filter(None, (*self.trusted, self.previous)):
-            # Clients get a context that knows no authority.  With one, OpenSSL verifies its own
-            # certificate in each handshake, and sends the authority's for the client to parse.
+            # The context for clients has no CA. With a CA, OpenSSL would verify its own certificate
+            # in every handshake and send the CA certificate for the client to parse.
             for name, trusted in ((secret.peer_name, self.trusted), (secret.fingerprint, [])):
                 context = self._context(ssl.PROTOCOL_TLS_SERVER, secret, trusted)
                 context.verify_mode = ssl.CERT_OPTIONAL
-                context.num_tickets = 0  # a resumed session would not show the certificate again
+                context.num_tickets = 0  # A resumed session would skip the certificate.
                 context.sni_callback = self._choose_certificate
                 self._by_server_name[name] = context
         self.accepts = next(iter(self._by_server_name.values()), None)
@@ -193,7 +193,10 @@ class NodeKeys:
             listener()
 
     def _choose_certificate(self, tls: Any, name: str | None, first: object) -> None:
-        """Prove the secret that the other side asks for, since it may know no other."""
+        """Select the certificate for the requested server name.
+
+        The other side may trust only the secret that it requested.
+        """
         context = self._by_server_name.get(name, first)
         if context is not first:
             tls.context = context
@@ -204,7 +207,7 @@ class NodeKeys:
         context = _ContextOfSecret(protocol)
         context.fingerprint = secret.fingerprint
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # a node is known by its key, not by its address
+        context.check_hostname = False  # Nodes are identified by key, not by address.
         for each in trusted:
             context.load_verify_locations(cadata=each.certificate.decode())
         certificate = node_certificate(self._name, self.own_key, secret.registry_key)
@@ -217,12 +220,12 @@ class _ContextOfSecret(ssl.SSLContext):
 
 
 def secret_path(data_dir: str | Path) -> Path:
-    """Where a node keeps the present secret of its cluster, if it has one."""
+    """Return the path at which a node stores the current cluster secret."""
     return Path(data_dir) / KEYS / _PRESENT
 
 
 def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:
-    """What the node at the other end has proved in the handshake."""
+    """Return the credentials that the peer presented in the TLS handshake."""
     tls = transport.get_extra_info("ssl_object")
     shown = None if tls is None else tls.getpeercert(binary_form=True)
     if not shown:
@@ -235,13 +238,13 @@ def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:
 
 
 def require_secret(credentials: PeerCredentials, fingerprint: str) -> None:
-    """Raise ``Invalid`` unless another node has the same secret as this one, or both have none."""
+    """Raise ``Invalid`` unless both nodes have the same secret, or neither has one."""
     if credentials.fingerprint == fingerprint:
         return
     raise Invalid(
-        "secret: the nodes of this cluster prove who they are: start this one with the same "
-        "--secret-file, or with an invite from 'waypost cluster invite'"
+        "This cluster requires nodes to authenticate with its secret. Start the node with the "
+        "same --secret-file, or with an invite from 'waypost cluster invite'."
         if fingerprint
-        else "secret: this cluster uses none yet: run 'waypost secure' first",
+        else "This cluster does not use a secret yet. Run 'waypost secure' first.",
         field="secret",
     )

@@ -1,7 +1,8 @@
-"""Tokens of operators: whoever has a cluster's secret, or reaches a node's socket, is an admin.
+"""Operator tokens, which give admin access to holders of the cluster secret or a node's socket.
 
-So a lost admin token is no disaster.  No log and no backup has such a token: it is a user id and an
-HMAC of it, which every node can check by a key that follows from the secret.
+They make it possible to recover from a lost admin token. An operator token is a user id followed by
+its HMAC. Every node can verify it with a key derived from the secret, so it is never stored in the
+log or in backups.
 """
 
 import hmac
@@ -10,18 +11,18 @@ from collections.abc import Iterable
 from typing import Final
 
 NO_USER: Final = 0xFFFF_FFFF
-"""In place of the user id, for somebody who has made the token from the secret."""
+"""The placeholder user id for a token that was created directly from the secret."""
 _FORM: Final = re.compile(r"[0-9a-f]{72}")
 
 
 def operator_token(key: bytes, uid: int = NO_USER) -> str:
-    """The token of the operator with this user id."""
+    """Create an operator token for the given user id."""
     user = uid.to_bytes(4, "big")
     return (user + hmac.digest(key, user, "sha256")).hex()
 
 
 def operator_of(token: str, keys: Iterable[bytes]) -> int | None:
-    """The user id in a token that was made with one of these keys; None for any other token."""
+    """Return the user id in an operator token, or None if none of the keys signed the token."""
     if not _FORM.fullmatch(token):
         return None
     uid = int(token[:8], 16)

@@ -1,4 +1,4 @@
-"""Files for the owner alone, written whole or not at all."""
+"""Atomically write files that only their owner can read."""
 
 import os
 import secrets
@@ -9,30 +9,33 @@ from typing import IO, Any
 
 
 def create_private(path: Path, content: bytes) -> None:
-    """Write a new file, durably; one that another process has created meanwhile stays."""
-    temporary = _written(path, content)
+    """Create a file durably. If another process has already created it, keep that file."""
+    temporary = _write_temporary(path, content)
     try:
         os.link(temporary, path)
     except FileExistsError:
         pass
     finally:
         temporary.unlink()
-    _sync_names(path.parent)
+    _sync_directory(path.parent)
 
 
 def replace_private(path: Path, content: bytes) -> None:
-    """Write a file, durably, in place of the one that may be there."""
-    _written(path, content).replace(path)
-    _sync_names(path.parent)
+    """Write a file durably, replacing any existing file."""
+    _write_temporary(path, content).replace(path)
+    _sync_directory(path.parent)
 
 
 def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
-    """Give a context its key and certificates, as PEM.  OpenSSL takes them from a file alone."""
+    """Load a PEM key and certificate chain into a TLS context.
+
+    Python's ``ssl`` module loads them only from a file, so an in-memory file is used if possible.
+    """
     with _file_in_memory() as file:
         file.write(key + b"\n" + chain)
         file.flush()
         name = file.name if isinstance(file.name, str) else f"/proc/self/fd/{file.name}"
-        context.load_cert_chain(name, password="")  # or OpenSSL asks for one on the terminal
+        context.load_cert_chain(name, password="")  # Keep OpenSSL from prompting for a password.
 
 
 def _file_in_memory() -> IO[Any]:
@@ -41,8 +44,8 @@ def _file_in_memory() -> IO[Any]:
     return tempfile.NamedTemporaryFile()
 
 
-def _written(path: Path, content: bytes) -> Path:
-    """A file beside ``path`` that has the content."""
+def _write_temporary(path: Path, content: bytes) -> Path:
+    """Write the content to a temporary file next to ``path``, sync it, and return its path."""
     for folder in (path.parent.parent, path.parent):
         folder.mkdir(0o700, parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
@@ -55,8 +58,8 @@ def _written(path: Path, content: bytes) -> Path:
     return temporary
 
 
-def _sync_names(folder: Path) -> None:
-    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open or sync a directory
+def _sync_directory(folder: Path) -> None:
+    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open or sync a directory.
         return
     file = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:

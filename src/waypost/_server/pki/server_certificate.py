@@ -1,8 +1,8 @@
-"""The certificate that the doors show to other people's clients: where it is from, when it changes.
+"""Provide and renew the server certificate that the APIs present to third-party clients.
 
-It is signed by the registry's key, or the user's own in two files.  It is looked at when somebody
-connects, at most once a second.  So a new one is used for all later connections, and those that are
-open keep the old one.
+The certificate is either issued by the registry key or loaded from the user's files. It is checked
+for renewal when a client connects, at most once per second. A new certificate applies to new
+connections, and open connections keep the old one.
 """
 
 import datetime
@@ -30,22 +30,27 @@ from waypost.errors import Invalid
 log = logging.getLogger("waypost.server")
 
 LIFETIME_S: Final = 90 * 86_400
-"""How long one that the registry signs is valid.  It is renewed after half of that."""
-_EARLIER_S: Final = 86_400
-"""Clients whose clocks are late by less than this take a new certificate, too."""
-_LOOK_EVERY_S: Final = 1.0
+"""The validity of a registry-issued certificate, which is renewed halfway through.
+
+90 days is the customary lifetime for automatically renewed certificates.
+"""
+_BACKDATE_S: Final = 86_400
+"""How far a new certificate is backdated, so that clients with slow clocks accept it."""
+_REFRESH_INTERVAL_S: Final = 1.0
+"""The minimum time between renewal checks, so that connections rarely cause file reads."""
 WARN_S: Final = 14 * 86_400
+"""How long before expiry the warnings start. Two weeks leave time to obtain a new certificate."""
 _HTTP: Final = "http/1.1"
 
 
 class Shown(msgspec.Struct, frozen=True, gc=False):
-    """A certificate and its key, as PEM."""
+    """A server certificate and its private key, in PEM format."""
 
     key: bytes
     chain: bytes
-    """The certificate, and those between it and the one that clients know."""
+    """The certificate, followed by any intermediate certificates."""
     names: frozenset[str]
-    """What it was made for; empty for the user's own."""
+    """The names that the certificate was issued for. Empty for a user-supplied certificate."""
     begins_s: float
     ends_s: float
 
@@ -54,21 +59,22 @@ class Shown(msgspec.Struct, frozen=True, gc=False):
 
 
 class Source(Protocol):
-    """Where certificates are from."""
+    """A provider of server certificates."""
 
     def newest(self, shown: Shown | None, now_s: float) -> Shown:
-        """The certificate to show from now on: ``shown`` itself if it is still good.
+        """Return the certificate to use from now on, which is ``shown`` if it is still current.
 
-        Raises ``Invalid`` if there is none.
+        Raises:
+            Invalid: No usable certificate is available.
         """
         ...
 
 
 class SignedByRegistry:
-    """Certificates that the registry's key signs, for keys that never leave the memory."""
+    """Issues certificates with the registry key. Their private keys exist only in memory."""
 
     def __init__(self, keys: NodeKeys, names: Callable[[], Collection[str]]) -> None:
-        """``names`` tells how clients may address this node now."""
+        """Create the source. ``names`` returns the node's current host names and addresses."""
         self._keys = keys
         self._names = names
 
@@ -77,24 +83,24 @@ class SignedByRegistry:
         if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFETIME_S / 2:
             return shown
         key, present, previous = generate_key(), self._keys.present, self._keys.previous
-        assert present is not None, "no door speaks TLS before there is a secret"
+        assert present is not None, "TLS requires a cluster secret."
         begins = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
         certificate = server_certificate(
             names,
             key,
             present.registry_key,
-            begins - datetime.timedelta(seconds=_EARLIER_S),
+            begins - datetime.timedelta(seconds=_BACKDATE_S),
             begins + datetime.timedelta(seconds=LIFETIME_S),
         )
         chain = [certificate]
-        if previous is not None:  # clients may still trust the certificate of that one alone
+        if previous is not None:  # Some clients may still trust only the previous CA.
             chain.append(registry_certificate(present.registry_key, previous.registry_key))
         pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
         return Shown(key_pem(key), pem, names, now_s, now_s + LIFETIME_S)
 
 
 class UsersFiles:
-    """The user's own certificate and its key, which something else renews."""
+    """Loads a user-supplied certificate and key from files that are renewed externally."""
 
     def __init__(self, certificate: str, key: str) -> None:
         self._certificate = Path(certificate)
@@ -105,7 +111,9 @@ class UsersFiles:
             key, chain = self._key.read_bytes(), self._certificate.read_bytes()
         except OSError as error:
             raise Invalid(
-                f"tls-cert: {error.filename} cannot be read: {error.strerror}", field="tls-cert"
+                f"The TLS file {error.filename} cannot be read: {error.strerror}. Check "
+                "--tls-cert and --tls-key.",
+                field="tls-cert",
             ) from None
         if shown and (key, chain) == (shown.key, shown.chain):
             return shown
@@ -113,8 +121,8 @@ class UsersFiles:
             first = x509.load_pem_x509_certificate(chain)
         except ValueError:
             raise Invalid(
-                f"tls-cert: there is no certificate in {self._certificate}: it should begin with "
-                "'-----BEGIN CERTIFICATE-----'",
+                f"The --tls-cert file {self._certificate} contains no certificate. Use a PEM file "
+                "that starts with '-----BEGIN CERTIFICATE-----'.",
                 field="tls-cert",
             ) from None
         begins, ends = first.not_valid_before_utc, first.not_valid_after_utc
@@ -122,25 +130,29 @@ class UsersFiles:
 
 
 class ServerCertificate:
-    """The certificate that new connections are shown."""
+    """The current server certificate and its TLS contexts."""
 
     def __init__(self, source: Source, now: Callable[[], float] = time.time) -> None:
-        """Raises ``Invalid`` if the source has none that can be used."""
+        """Load the first certificate.
+
+        Raises:
+            Invalid: The source has no usable certificate.
+        """
         self._source = source
         self._now = now
-        self._looked_s = now()
+        self._refreshed_s = now()
         self._last_error = ""
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
-        self._show(source.newest(None, self._looked_s))
+        self._show(source.newest(None, self._refreshed_s))
 
     def shown(self) -> Shown:
-        self._look()
+        self._refresh()
         return self._shown
 
     def context(
         self, protocol: str = _HTTP, prepare: Callable[[ssl.SSLContext], None] | None = None
     ) -> ssl.SSLContext:
-        """For a connection that begins now; ``protocol`` is its name in ALPN (RFC 7301)."""
+        """Return the TLS context for a new connection. ``protocol`` is the ALPN name (RFC 7301)."""
         shown = self.shown()
         key = protocol, prepare is not None
         if key not in self._contexts:
@@ -150,27 +162,29 @@ class ServerCertificate:
         return self._contexts[key]
 
     def renew(self) -> None:
-        """Make everything anew, because the secret of the cluster has changed."""
+        """Replace the certificate and all contexts after the cluster secret has changed."""
         self._contexts = {}
         self._take_newest(None)
 
     def left_s(self) -> float:
-        """How long it is still valid."""
+        """Return the number of seconds until the certificate expires."""
         return self.shown().ends_s - self._now()
 
     def warnings(self) -> list[str]:
-        """What an operator should know of it."""
+        """Return warnings about an upcoming expiry or a failed reload."""
         left_s = self.left_s()
         if left_s > WARN_S:
             return [self._last_error] if self._last_error else []
-        when = f"ends in {left_s / 86_400:.0f} days" if left_s > 0 else "has ended"
-        return [f"the certificate for HTTPS and xDS {when}: replace the files of --tls-cert"]
+        when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"
+        return [
+            f"The certificate for HTTPS and xDS {when}. Replace the --tls-cert and --tls-key files."
+        ]
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         now_s = self._now()
-        if 0 <= now_s - self._looked_s < _LOOK_EVERY_S:
+        if 0 <= now_s - self._refreshed_s < _REFRESH_INTERVAL_S:
             return
-        self._looked_s = now_s
+        self._refreshed_s = now_s
         self._take_newest(self._shown)
 
     def _show(self, shown: Shown) -> None:
@@ -182,25 +196,25 @@ class ServerCertificate:
             shown = self._source.newest(before, self._now())
             if shown is not before:
                 self._show(shown)
-                log.info("connections by TLS are shown a new certificate from now on")
+                log.info("New TLS connections now use a new certificate.")
             self._last_error = ""
-        except Invalid as error:  # its files may be on their way: the old one goes on
+        except Invalid as error:  # The files may be mid-update, so keep the old certificate.
             if error.message != self._last_error:
-                log.warning("the certificate for HTTPS and xDS stays as it is: %s", error.message)
+                log.warning("Keeping the current certificate for HTTPS and xDS. %s", error.message)
             self._last_error = error.message
 
 
 def _context(shown: Shown, protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Java 8 has no later one
-    context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would skip the queue
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Older Java 8 releases lack TLS 1.3.
+    context.options |= ssl.OP_NO_RENEGOTIATION  # Renegotiation would bypass the handshake queue.
     context.set_alpn_protocols([protocol])
     try:
         load_chain(context, shown.key, shown.chain)
     except ssl.SSLError as error:
         raise Invalid(
-            f"tls-key: it does not fit the certificate, or needs a password ({error.reason}): "
-            "name the key of that certificate, without a password",
+            "The --tls-key file does not match the certificate or is password-protected "
+            f"({error.reason}). Use the certificate's unencrypted private key.",
             field="tls-key",
         ) from None
     return context

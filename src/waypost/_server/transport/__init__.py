@@ -1,1 +1,1 @@
-"""Connections between nodes: the native port, frames, and the links between members."""
+"""Network transport for a node: the native port, TLS listeners, and connections between members."""

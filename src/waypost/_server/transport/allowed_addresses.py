@@ -1,17 +1,17 @@
-"""Decides to which addresses this node may connect because somebody registered them.
+"""Decide which registered addresses this node may connect to.
 
-Whoever registers an instance or a check chooses an address that this node connects to, and learns
-whether something answers there, or even what (server-side request forgery).  The classic target is
-the metadata service of a cloud, which gives credentials to any program on the machine.  So:
+A client that registers an instance or a check chooses an address that this node connects to, and
+can see whether and how that address responds. This enables server-side request forgery. The classic
+target is a cloud metadata service, which returns credentials to any program on the machine. The
+rules are:
 
-- Link-local addresses and those of metadata services are never connected to, in whatever form they
-  are written.
-- A node that listens on loopback alone connects to all others, or only to those of
-  ``--check-allow``.  Its clients are programs on the same machine, and could do so themselves.
-- Any other node connects to the address that the registration came from, to those of
-  ``--check-allow``, and to what an identity has registered that may operate all services.
+- Link-local and metadata service addresses are always blocked, in any notation.
+- A node that listens only on loopback may connect to any other address, unless ``--check-allow``
+  restricts it. Its clients run on the same machine and could connect there themselves.
+- Any other node may connect to the address that the registration came from, to the networks in
+  ``--check-allow``, and to any address registered by an identity that may operate all services.
 
-This module judges addresses, not names: see ``dialer``.
+This module checks only IP addresses. ``dialer`` resolves host names.
 """
 
 from collections.abc import Collection
@@ -30,20 +30,20 @@ from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network
 Verdict = Literal["always", "registrant", "never"]
-"""``registrant``: only for a registration that came from this address."""
+"""Whether an address is allowed. ``registrant`` allows it only for registrations sent from it."""
 
 ANYWHERE: Final = "*"
-"""In place of the host that a registration came from, if its identity may name any address."""
+"""Stored instead of the source host if the registering identity may use any address."""
 _METADATA: Final = frozenset(
     map(
         IPv4Address,
         (
             "169.254.169.254",  # AWS, Azure, GCP, Oracle Cloud and others
-            "169.254.170.2",  # credentials of AWS' containers
+            "169.254.170.2",  # AWS container credentials
             "169.254.170.23",
             "100.100.100.200",  # Alibaba Cloud
-            "168.63.129.16",  # Azure's platform
-            "192.0.0.192",  # Oracle Cloud, formerly
+            "168.63.129.16",  # Azure platform services
+            "192.0.0.192",  # Oracle Cloud (legacy)
         ),
     )
 )
@@ -54,9 +54,9 @@ _NEVER: Final[tuple[Network, ...]] = tuple(
             *map(str, _METADATA),
             "169.254.0.0/16",  # link-local (RFC 3927)
             "fe80::/10",  # link-local (RFC 4291)
-            "fd00:ec2::/32",  # metadata of AWS over IPv6
-            "fd20:ce::/32",  # of GCP
-            "fd00:42::/32",  # of Scaleway
+            "fd00:ec2::/32",  # AWS metadata over IPv6
+            "fd20:ce::/32",  # GCP metadata over IPv6
+            "fd00:42::/32",  # Scaleway metadata over IPv6
             "0.0.0.0/8",
             "::/128",
             "224.0.0.0/4",
@@ -78,30 +78,33 @@ _ENDS_WITH_IPV4: Final = tuple(
 
 
 class AllowedAddresses:
-    """What a node may connect to."""
+    """The policy that determines which addresses a node may connect to."""
 
     def __init__(self, networks: Collection[str] | None = None, *, own_host: str = "") -> None:
-        """``networks`` are those of ``--check-allow``; an empty collection allows nothing at all.
+        """Create the policy.
 
-        ``own_host`` is where other machines reach this node; empty if it listens on loopback alone.
+        Args:
+            networks: The networks from ``--check-allow``. An empty collection blocks all addresses.
+            own_host: The host at which other machines reach this node, or "" if the node listens
+                only on loopback.
         """
         self._networks = None if networks is None else tuple(map(_network, networks))
         self._own_host = own_host
         self.judge = lru_cache(maxsize=65_536)(self._judge)
-        """Whether this node may connect to an address; cached, because each probe asks."""
+        """Returns the ``Verdict`` for an address. It is cached because every probe calls it."""
 
     def registered_from(self, client: str) -> str:
-        """What to record of a registration as the host that it came from.
+        """Return the source host to store with a registration from ``client``.
 
-        A program on this machine comes from loopback.  Another node that runs its checks must not
-        take that for its own loopback, so the record has the host of this node instead.
+        A loopback address is replaced with this node's host. Otherwise, another node that runs the
+        checks would mistake it for its own loopback address.
         """
         if self._own_host and is_loopback(client):
             return self._own_host
         return client
 
     def is_own(self, registered_from: str) -> bool:
-        """Whether a registration came from this machine."""
+        """Return True if a registration came from this machine."""
         return bool(registered_from) and registered_from == self._own_host
 
     def _judge(self, address: str) -> Verdict:
@@ -116,7 +119,7 @@ class AllowedAddresses:
 
 
 def network_of(host: str) -> str:
-    """What counts as one client where only the address is known.  In IPv6 that is a whole /64."""
+    """Return the network that counts as one client: an IPv4 address or an IPv6 /64."""
     found = read_address(host)
     return str(IPv6Network((found, 64), False) if isinstance(found, IPv6Address) else found or host)
 
@@ -127,7 +130,7 @@ def _is_never_allowed(address: Address) -> bool:
     if isinstance(address, IPv4Address):
         return False
     last = IPv4Address(int(address) & 0xFFFF_FFFF)
-    if last in _METADATA:  # as a NAT64 with a prefix of its own writes it
+    if last in _METADATA:  # A NAT64 gateway with a custom prefix uses this form.
         return True
     inner = last if any(address in network for network in _ENDS_WITH_IPV4) else address.sixtofour
     return inner is not None and _is_never_allowed(inner)
@@ -138,7 +141,7 @@ def _network(given: str) -> Network:
         return ip_network(given, strict=False)
     except ValueError:
         raise Invalid(
-            f"check-allow: {given!r} is not a network: give addresses or prefixes such as "
-            "10.0.0.0/8,127.0.0.1, or none to allow no connections at all",
+            f"{given!r} is not a valid network for --check-allow. Use addresses or prefixes such "
+            "as 10.0.0.0/8,127.0.0.1, or 'none' to block all connections.",
             field="check-allow",
         ) from None

@@ -1,11 +1,10 @@
-"""Connects to addresses that somebody registered: for health checks, and to test an address.
+"""Connect to registered addresses for health checks and reachability tests.
 
-The name is looked up once, the addresses that it has are judged (``allowed_addresses``), and the
-connection goes to an address that was judged.  A name that resolves differently the second time
-therefore gains nothing.
+A host name is resolved once, its addresses are checked against ``allowed_addresses``, and the
+connection uses one of the checked addresses. This prevents DNS rebinding attacks.
 
-A node opens a limited number of connections to one address, so that many checks in one place cannot
-flood it.  Loopback has no limit: only this machine would be flooded, by its own programs.
+The number of connections per address is limited, so that many checks with the same target cannot
+flood it. Loopback is exempt, because local programs could only flood their own machine.
 """
 
 import asyncio
@@ -21,38 +20,45 @@ from waypost._server.transport.host_names import HostNames
 from waypost.errors import Rejected
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
+"""The maximum number of concurrent connections per address, which protects the target from floods.
+"""
 COUNTED_S: Final = 1.0
-"""How long a connection counts at least, so that short ones are limited, too."""
+"""The minimum time that a connection counts toward the limit, so that the rate is also bounded."""
 
 _T = TypeVar("_T")
 
 
 class NotDialled(Rejected):
-    """No connection was opened, so nothing is known of the target."""
+    """The node did not try to connect, so the state of the target is unknown."""
 
     def __init__(self, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
         self.is_busy = is_busy
-        """Whether only the number of connections is the reason."""
+        """True if the only reason was the limit on connections per address."""
 
 
 class Dialer:
-    """Opens all connections of a node to addresses that somebody registered."""
+    """Opens all of a node's connections to registered addresses."""
 
     def __init__(self, allowed: AllowedAddresses | None = None) -> None:
         self.allowed = allowed or AllowedAddresses()
         self._names = HostNames()
         self._counted: Counter[Address | None] = Counter()
-        """How many connections each address has; see ``COUNTED_S``."""
+        """The number of open or recent connections per address. See ``COUNTED_S``."""
 
     async def dial(
         self, host: str, registered_from: str, talk: Callable[[str], Awaitable[_T]]
     ) -> _T:
-        """Call ``talk`` with an address of the host to connect to, and with the next if it fails.
+        """Call ``talk`` with each allowed address of a host until one call succeeds.
 
-        ``registered_from`` is the host that the registration came from; empty if that is not known.
-        Raises ``NotDialled`` if this node may connect to none of the addresses, or what ``talk`` or
-        the look-up raised.
+        Args:
+            host: The host name or IP address to connect to.
+            registered_from: The host that sent the registration, or "" if unknown.
+            talk: A function that connects to an IP address and returns the result.
+
+        Raises:
+            NotDialled: No address is allowed, or the connection limit is reached.
+            OSError: The name lookup failed, or ``talk`` failed for every address.
         """
         addresses = await self._allowed_addresses(host, registered_from)
         for address in addresses:
@@ -61,7 +67,7 @@ class Dialer:
             except OSError:
                 if address == addresses[-1]:
                     raise
-        raise AssertionError("the last address has an answer or an error")
+        raise AssertionError("The last address must return a result or raise an error.")
 
     async def _allowed_addresses(self, host: str, registered_from: str) -> list[str]:
         addresses = await self._names.resolve(host)
@@ -80,16 +86,18 @@ class Dialer:
         ]
         if found:
             return found
-        refused = f"this node may not connect to {', '.join(addresses)}"
+        # ``health_checks._FINDINGS`` matches the phrase after the colon.
+        refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
         if "registrant" in verdicts.values():
             raise NotDialled(
-                f"{refused} for a registration from {registered_from or 'an unknown host'}: "
-                f"register it from there, or start the nodes with --check-allow {addresses[0]}"
+                f"{refused} for a registration from {registered_from or 'an unknown host'}. "
+                "Register from that address, or start the nodes with --check-allow "
+                f"{addresses[0]}."
             )
-        raise NotDialled(f"{refused}: see waypost serve --check-allow")
+        raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
 
     async def _addresses_of(self, registered_from: str) -> set[Address | None]:
-        """The addresses of the host that a registration came from."""
+        """Resolve the host that sent a registration. Return an empty set on failure."""
         found: set[Address | None] = set()
         if registered_from:
             with contextlib.suppress(OSError, UnicodeError):
@@ -99,11 +107,11 @@ class Dialer:
     async def _counting(self, address: str, talk: Callable[[str], Awaitable[_T]]) -> _T:
         if is_loopback(address):
             return await talk(address)
-        target = read_address(address)  # counted once, however it is written
+        target = read_address(address)  # Normalize, so that all notations share one count.
         if self._counted[target] >= CONNECTIONS_PER_ADDRESS_MAX:
             raise NotDialled(
-                f"this node has opened {CONNECTIONS_PER_ADDRESS_MAX} connections to {address} "
-                "within a second, the most that it may: give the checks there longer intervals",
+                f"This node has reached its limit of {CONNECTIONS_PER_ADDRESS_MAX} connections "
+                f"per second to {address}. Use longer intervals for the checks on that address.",
                 is_busy=True,
             )
         self._counted[target] += 1
@@ -121,9 +129,9 @@ class Dialer:
 
 
 def _is_of_this_machine(address: str) -> bool:
-    """Whether this machine has an address: the one from which it would then reach it itself."""
+    """Return True if the address is local, in which case the kernel also picks it as the source."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
-        sock.connect((address, 9))  # UDP: this sends nothing
+        sock.connect((address, 9))  # Connecting a UDP socket sends no packets.
         return read_address(sock.getsockname()[0]) == read_address(address)
     return False

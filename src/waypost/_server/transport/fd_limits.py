@@ -1,11 +1,11 @@
-"""Limits how many file descriptors the clients of a node may use.
+"""Limit the number of file descriptors that client connections may use.
 
-Every connection needs one.  If none is left, the log cannot begin its next segment, nodes cannot
-reach each other, and nobody can ask what is wrong.  So some descriptors are reserved, and clients
-that come when all others are used are refused.
+If a node runs out of descriptors, it cannot open the next log segment, connect to its peers or be
+inspected by an operator. Some descriptors are therefore reserved, and new clients are rejected when
+only the reserve is left.
 
-Nothing has to be counted.  A new file gets the lowest free number (``open`` in POSIX.1-2017), so
-that number says how many descriptors are in use at least.
+No counter is needed. A new file always gets the lowest free descriptor (``open`` in POSIX.1-2017),
+so that number is a lower bound on the descriptors in use.
 """
 
 import contextlib
@@ -18,15 +18,17 @@ from typing import Final
 log = logging.getLogger("waypost.server")
 
 RESERVE_SHARE: Final = 8
-"""One descriptor in this many is reserved."""
+"""One eighth of the descriptors is reserved for log files, peers and probes."""
 UNKNOWN: Final = 512
+"""The assumed limit on Windows, which has no ``getrlimit``. It is the C runtime's default."""
 UNLIMITED: Final = 1 << 20
-"""More than anybody needs.  Programs that this process starts may be slow with a higher limit."""
+"""The limit to use when the system has none. A higher limit can slow down child processes."""
 WARN_EVERY_S: Final = 10.0
+"""The minimum time between warnings, so that a flood of clients does not also flood the log."""
 
 
 def files_max() -> int:
-    """Return how many files this process may have open."""
+    """Return the maximum number of files that this process may have open."""
     if sys.platform == "win32":
         return UNKNOWN
     import resource
@@ -36,7 +38,7 @@ def files_max() -> int:
 
 
 def raise_files_max() -> None:
-    """Raise the limit of this process to the highest that the system allows."""
+    """Raise this process's open-file limit as far as the system allows."""
     if sys.platform == "win32":
         return
     import resource
@@ -45,21 +47,21 @@ def raise_files_max() -> None:
     if soft == resource.RLIM_INFINITY:
         return
     wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
-    with contextlib.suppress(ValueError, OSError):  # macOS may grant less than it says
+    with contextlib.suppress(ValueError, OSError):  # macOS may reject its own hard limit.
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
 
 
 class Files:
-    """Admits clients while there are enough file descriptors."""
+    """Admits new clients as long as enough file descriptors are free."""
 
     def __init__(self) -> None:
         self.max = files_max()
         self.refused = {"native": 0, "http": 0, "dns": 0}
-        """How many connections were refused for lack of descriptors, by door."""
+        """The number of connections rejected for lack of descriptors, by protocol."""
         self._warned_s = -WARN_EVERY_S
 
     def admit(self, protocol: str) -> bool:
-        """Whether one more client may connect.  Refused ones are counted."""
+        """Return True if another client may connect. Otherwise, count and log the rejection."""
         if self._next() < self.max - self.max // RESERVE_SHARE:
             return True
         self.refused[protocol] += 1
@@ -67,9 +69,9 @@ class Files:
         if now_s - self._warned_s >= WARN_EVERY_S:
             self._warned_s = now_s
             log.warning(
-                "no files are left for more clients, and newcomers are refused (%s; %d so far): "
-                "this process may open %d: raise its limit ('ulimit -n', LimitNOFILE= of systemd), "
-                "or add a node",
+                "Rejecting new %s clients because file descriptors are running out (%d rejected "
+                "so far). The open-file limit is %d. Raise it with 'ulimit -n' or systemd's "
+                "LimitNOFILE=, or add a node.",
                 protocol,
                 sum(self.refused.values()),
                 self.max,

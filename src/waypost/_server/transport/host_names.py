@@ -1,9 +1,8 @@
-"""Looks up the names that providers advertise, which may be wrong in any number.
+"""Resolve the host names that providers register, any number of which may be broken.
 
-``getaddrinfo`` blocks a thread for many seconds if a name server does not answer, and cannot be
-cancelled.  The event loop has few threads for it, which it also needs to reach peers by name, and
-waits for them when it ends.  These look-ups therefore have threads of their own, which never keep
-the process alive.
+``getaddrinfo`` cannot be canceled, and blocks a thread for many seconds if a name server does not
+respond. The event loop's thread pool is small, is also needed to resolve peer names, and delays
+shutdown until its threads finish. These lookups therefore run in their own daemon threads.
 """
 
 import asyncio
@@ -15,23 +14,25 @@ from threading import Thread
 from typing import Final
 
 CACHE_TTL_S: Final = 5.0
-"""For how long an answer is used again, and also that there was none."""
+"""How long successful and failed lookups are cached. It is short so that DNS changes apply soon."""
 THREADS_MAX: Final = 16
+"""The maximum number of concurrent lookups. It bounds the threads that broken names can block."""
 _NAMES_MAX: Final = 4_096
+"""The cache size at which completed lookups are discarded, which bounds memory use."""
 
 
 class _LookUp:
-    """One name: the tasks that wait for it, and then its answer."""
+    """The lookup of one name, with its waiting tasks and its result."""
 
     def __init__(self) -> None:
         self.waiting: set[asyncio.Future[None]] = set()
         self.result: tuple[str, ...] | OSError | UnicodeError = ()
         self.until_s = 0.0
-        """Until when the answer holds; 0 while there is none."""
+        """The time at which the result expires, or 0 while the lookup is pending."""
 
 
 class HostNames:
-    """The addresses of hosts, each name looked up once for everybody who waits for it."""
+    """A caching resolver that shares one lookup among concurrent requests for the same name."""
 
     def __init__(self) -> None:
         self._look_ups: dict[str, _LookUp] = {}
@@ -39,7 +40,7 @@ class HostNames:
         self._threads = 0
 
     async def resolve(self, host: str) -> tuple[str, ...]:
-        """The addresses of a host; raises what ``getaddrinfo`` raises."""
+        """Return the IP addresses of a host. Errors from ``getaddrinfo`` are propagated."""
         if _is_literal(host):
             return (host,)
         loop = asyncio.get_running_loop()
@@ -62,7 +63,7 @@ class HostNames:
     def _start_threads(self, loop: asyncio.AbstractEventLoop) -> None:
         while self._queue and self._threads < THREADS_MAX:
             host = self._queue.popleft()
-            if not self._look_ups[host].waiting:  # all have timed out
+            if not self._look_ups[host].waiting:  # All waiters have timed out.
                 del self._look_ups[host]
                 continue
             self._threads += 1
@@ -75,7 +76,7 @@ class HostNames:
             result = tuple(dict.fromkeys(str(each[4][0]) for each in found))
         except (OSError, UnicodeError) as error:
             result = error
-        with contextlib.suppress(RuntimeError):  # the event loop has ended meanwhile
+        with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             loop.call_soon_threadsafe(self._completed, loop, host, result)
 
     def _completed(

@@ -1,10 +1,11 @@
-"""The unix socket of a node, by which root and the node's own user are admins.
+"""The Unix socket that gives admin access to root and to the user that runs the node.
 
-It is ``waypost.sock`` in the data directory.  The kernel tells who connects, so there is no token
-to lose.  It speaks HTTP, and hands the command line a connection string for the native port.
+The socket is ``waypost.sock`` in the data directory. The kernel reports the connecting user, so
+there is no token that could be lost. The socket serves HTTP, and also gives the command line a
+connection string for the native port.
 
-A node on the default port leaves a link to it in a folder of its user, so that commands find it
-without being told where the data directory is.
+A node on the default port creates a symlink to its data directory in a per-user directory, so that
+commands can find the socket without configuration.
 """
 
 import contextlib
@@ -21,12 +22,13 @@ SOCKET_FILE: Final = "waypost.sock"
 CONNECTION_STRING_REQUEST: Final = b"LINE\n"
 _USUAL_DATA_DIR: Final = Path("/var/lib/waypost")
 _UNMAPPED_UID: Final = 65_534
-"""What the kernel reports for any user of another user namespace."""
+"""The uid that the kernel reports for any user from another user namespace."""
 _TIMEOUT_S: Final = 3.0
+"""How long to wait for the local node. It is short, so that a hung node does not block commands."""
 
 
 def bind_socket(data_dir: str) -> socket.socket:
-    """Make the socket, in place of one that a killed node has left.  It does not listen yet."""
+    """Bind the socket without listening, replacing any stale socket left by a killed node."""
     path = Path(data_dir) / SOCKET_FILE
     path.unlink(missing_ok=True)
     with contextlib.ExitStack() as on_failure, _short_name(path) as name:
@@ -38,8 +40,8 @@ def bind_socket(data_dir: str) -> socket.socket:
 
 
 def operator_at(connection: socket.socket) -> int | None:
-    """The user at the other end, if that is root or the user of this process."""
-    if sys.platform == "linux":  # struct ucred, or elsewhere struct xucred
+    """Return the peer's uid if it is root or the user of this process, and None otherwise."""
+    if sys.platform == "linux":  # Linux returns struct ucred, and BSD returns struct xucred.
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
     else:
         credentials = connection.getsockopt(0, socket.LOCAL_PEERCRED, 76)
@@ -48,7 +50,10 @@ def operator_at(connection: socket.socket) -> int | None:
 
 
 def link_socket(data_dir: str, host: str) -> Path | None:
-    """Let commands of this user find the socket of the node on this address; returns the link."""
+    """Create the symlink through which this user's commands find the node's socket.
+
+    Return the path of the symlink, or None if it cannot be created safely.
+    """
     with contextlib.suppress(OSError):
         _links().mkdir(0o700, exist_ok=True)
         if _is_private(_links()):
@@ -60,20 +65,24 @@ def link_socket(data_dir: str, host: str) -> Path | None:
 
 
 def operator_connection_string(data_dir: Path) -> str:
-    """Ask the node of a data directory for a connection string; raises ``OSError``."""
+    """Request an operator connection string from the node that uses a data directory.
+
+    Raises:
+        OSError: The node is not running, or this user may not use its socket.
+    """
     if not hasattr(socket, "AF_UNIX"):
-        raise OSError("this system has no Unix sockets")
+        raise OSError("This system does not support Unix sockets.")
     with socket.socket(socket.AF_UNIX) as sock, _short_name(data_dir / SOCKET_FILE) as name:
         sock.settimeout(_TIMEOUT_S)
         sock.connect(name)
         sock.sendall(CONNECTION_STRING_REQUEST)
         if connection_string := sock.recv(4096):
             return connection_string.decode()
-    raise PermissionError("only root and the node's own user may use it")
+    raise PermissionError("Only root and the user that runs the node may use its socket.")
 
 
 def find_operator_connection_string() -> str:
-    """The same for the node on this machine; empty if there is none that lets this user in."""
+    """Return an operator connection string for a local node, or "" if none accepts this user."""
     if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):  # Windows
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
@@ -84,12 +93,15 @@ def find_operator_connection_string() -> str:
 
 
 def _links() -> Path:
-    """Not below $TMPDIR or $XDG_RUNTIME_DIR, since a service and a shell have different ones."""
+    """Return this user's symlink directory.
+
+    $TMPDIR and $XDG_RUNTIME_DIR are not used, because they differ between services and shells.
+    """
     return Path(f"/tmp/waypost-{os.geteuid()}")
 
 
 def _is_private(folder: Path) -> bool:
-    """Whether no other user can have put a link there."""
+    """Return True if the directory is owned by this user and inaccessible to other users."""
     try:
         found = folder.lstat()
     except OSError:
@@ -98,9 +110,9 @@ def _is_private(folder: Path) -> bool:
 
 
 def _network() -> int:
-    """The number of this process's network namespace; 0 where there are none.
+    """Return the id of this process's network namespace, or 0 if the system has no namespaces.
 
-    Containers may share a folder and not their network, and may even use the same addresses.
+    Containers can share a directory while having separate networks with the same addresses.
     """
     try:
         return Path("/proc/self/ns/net").stat().st_ino
@@ -110,7 +122,7 @@ def _network() -> int:
 
 @contextlib.contextmanager
 def _short_name(path: Path) -> Generator[str]:
-    """A name for a path that fits into the 108 bytes of a socket's address (unix(7))."""
+    """Yield an alias for a path that fits in the 108-byte socket address limit (see unix(7))."""
     if len(os.fsencode(path)) < 100:
         yield str(path)
         return

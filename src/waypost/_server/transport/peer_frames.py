@@ -1,9 +1,9 @@
-"""The messages between nodes on the native port, except those about the log.
+"""The messages that nodes exchange on the native port, except for the consensus messages.
 
 The kind of the first frame distinguishes a member (``PEER_HELLO``), a node that is still looking
-for its cluster (``BOOTSTRAP``) and a client (``waypost.wire.HELLO``).  Each member connects to
-every other one and sends only on the connection that it has opened.  So a pair of members has two
-connections, one for each direction.  The accepting side sends nothing after its welcome.
+for its cluster (``BOOTSTRAP``) and a client (``wire.HELLO``). Each member connects to every other
+member and sends only on its outgoing connection, so each pair of members has one connection per
+direction. The accepting side sends nothing after its welcome.
 
 The format is positional MessagePack, and fields are only ever appended.
 """
@@ -16,9 +16,9 @@ from waypost._protocol.commands import Origin, Outcome
 
 PEER_VERSION: Final = 1
 PEER_BYTES_MAX: Final = 96 << 20
-"""The largest frame between members: one entry with the largest payload, and its envelope."""
+"""The largest frame between members. It fits the largest log entry plus its envelope."""
 
-# The first frames of a connection
+# Handshake frames
 PEER_HELLO: Final = 64
 PEER_WELCOME: Final = 65
 BOOTSTRAP: Final = 66
@@ -41,11 +41,11 @@ STREAM_CHUNK: Final = 82
 STREAM_END: Final = 83
 STREAM_DONE: Final = 84
 CLIENTS: Final = 85
-"""The number of clients of a node that accepts more of them, sent every second."""
+"""Reports a node's client count. It is sent every second while the node accepts new clients."""
 
 
 class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Introduces the node that connects and, in the welcome, the one that accepts."""
+    """Identifies a node. The connecting node sends it first, and the welcome contains the reply."""
 
     version: int
     cluster: str
@@ -53,81 +53,84 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nid: int
     name: str
     nonce: int
-    """A random number of this process.  The same nid with another nonce is a second process."""
+    """A random number per process, used to detect two processes with the same node id."""
     address: str
-    """Where the peers reach its native port, as ``host:port``."""
+    """The ``host:port`` at which peers can reach the sender's native port."""
     wants: int = 0
-    """The node that it wants to reach: another one may have that address now."""
+    """The id of the intended recipient, in case another node has taken over its address."""
     key: bytes = b""
-    """The SHA-256 of its public key.  A receiver sets it to what the connection has proved."""
+    """The SHA-256 of the sender's public key. The receiver overwrites it with the key from TLS."""
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Sent by a node without a cluster, to ask another one what it knows."""
+    """A request from a node without a cluster for another node's cluster information."""
 
     version: int
     nid: int
     name: str
     address: str
     names: list[str]
-    """The names in its ``--cluster`` option; empty if it only wants to join."""
+    """The node names in the sender's ``--cluster`` option. Empty if it only wants to join."""
 
 
 class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The responding node, and its cluster if it has one."""
+    """The response to ``BootstrapRequest``, which describes the node and its cluster, if any."""
 
     version: int
     nid: int
     name: str
     cluster: str = ""
-    """Empty if the node has no cluster yet."""
+    """The cluster id, or "" if the node has no cluster yet."""
     epoch: bytes = b""
-    """The newest epoch that it knows.  Empty, with a cluster, if it does not know one yet."""
+    """The newest epoch that the node knows, encoded. It may be empty even if ``cluster`` is set."""
     released: bool = False
     addresses: dict[int, str] = {}
-    """The addresses of nodes by id: a node that was alone has no address in its epoch."""
+    """Node addresses by id. They are needed because a single-node epoch contains no address."""
 
 
 class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Sent by a machine with an invite, by TLS, to a node that has proved the fingerprint."""
+    """A request to join with an invite. It is sent over TLS after verifying the fingerprint."""
 
     invite: str
     name: str
     request: bytes
-    """Shows its key, and proves that it owns it."""
+    """A certificate signing request, which proves that the sender owns its key."""
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to ``Invited``."""
+    """The response to ``Invited``, which contains the cluster secret."""
 
     secret: str
     previous: str = ""
-    """The secret before a rotation that is not finished yet."""
+    """The previous secret while a rotation is in progress."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Writes that a follower received, as their doors encoded them."""
+    """Encoded writes that a follower forwards to the leader."""
 
     request_id: int
     parts: list[bytes]
     origins: list[Origin | None]
-    """Parallel to ``parts``; empty if no part has one."""
+    """The origin of each part, or empty if no part has an origin."""
     protocols: list[str] = []
-    """The door that each part came by; empty if none came by one."""
+    """The protocol over which each part arrived, or empty if all parts are internal."""
 
 
 class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The writes were committed.  The follower answers once it has applied ``index`` itself."""
+    """Confirms that forwarded writes were committed.
+
+    The follower responds to its clients after it has applied ``index`` locally.
+    """
 
     request_id: int
     index: int
     outcomes: list[list[Outcome]]
     revisions: list[int] = []
-    """Parallel to ``outcomes`` if a write had been applied earlier; otherwise all are ``index``."""
+    """The revision of each write if any was a duplicate. If empty, all revisions are ``index``."""
 
 
 class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The writes were refused, or their outcome is unknown (``timed-out``)."""
+    """Reports that forwarded writes failed. The code ``timed-out`` means an unknown outcome."""
 
     request_id: int
     code: str
@@ -135,7 +138,7 @@ class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PeerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request with one answer; ``waypost._server.cluster.peer_calls`` has the verbs."""
+    """A remote procedure call. ``waypost._server.cluster.peer_calls`` defines the methods."""
 
     request_id: int
     method: str
@@ -143,14 +146,14 @@ class PeerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CallResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to a ``PeerCall``."""
+    """The successful response to a ``PeerCall``."""
 
     request_id: int
     body: bytes = b""
 
 
 class CallFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a ``PeerCall`` failed: the code and the message of an error."""
+    """The error response to a ``PeerCall``."""
 
     request_id: int
     code: str
@@ -159,7 +162,7 @@ class CallFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Offers a snapshot, with its identity and the newest epoch."""
+    """Offers a snapshot to a peer, with the snapshot's log position and the newest epoch."""
 
     stream: int
     index: int
@@ -170,14 +173,14 @@ class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StreamWant(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The receiver has everything below ``offset``.  This also acknowledges each chunk."""
+    """Acknowledges all snapshot bytes before ``offset`` and requests the rest."""
 
     stream: int
     offset: int
 
 
 class StreamChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A part of the snapshot's content."""
+    """One chunk of a snapshot transfer."""
 
     stream: int
     offset: int
@@ -186,16 +189,16 @@ class StreamChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StreamEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The end of the snapshot."""
+    """Marks the end of a snapshot transfer."""
 
     stream: int
     size: int
     digest: bytes
-    """The SHA-256 of all bytes."""
+    """The SHA-256 hash of the entire snapshot."""
 
 
 class StreamDone(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The receiver has verified and stored the snapshot, or refuses it."""
+    """Reports whether the receiver verified and stored the snapshot."""
 
     stream: int
     ok: bool

@@ -1,22 +1,22 @@
-"""Connections between members: one that this node opens to each peer, and one from each peer.
+"""Manage the connections between cluster members, with one connection per direction and peer.
 
-A node sends on the connections that it has opened, and receives on those that it has accepted.  So
-neither direction waits for the other.  A link reconnects by itself, with backoff and jitter, and at
-once when its peer connects.  Everything that is sent in one turn of the event loop leaves in one
-call of the transport.
+A node sends on its outgoing connections (*links*) and receives on its incoming connections, so
+neither direction blocks the other. A link reconnects automatically with backoff and jitter, or
+immediately when the peer connects to this node. All frames sent in one event loop iteration are
+combined into one transport write.
 
-What a slow or dead peer makes this node buffer is limited by ``UNSENT_BYTES_MAX``.  Messages beyond
-that are dropped, and the protocols of the members send them again.  If two running processes have
-the same nid, only one of them is accepted.  Nodes of another cluster or lineage are refused.
+``UNSENT_BYTES_MAX`` limits the data buffered for a slow or dead peer. Further messages are dropped,
+and the higher-level protocols retransmit them. If two running processes have the same node id, only
+one is accepted. Nodes from another cluster or lineage are rejected.
 
-In a cluster with a secret, nothing of a peer is decoded before it has proved that secret.  When the
-secret changes, each link is replaced by one that is already up, so no frame is lost.
+In a cluster with a secret, no data from a peer is decoded until the peer has authenticated. When
+the secret changes, the new link is established before the old link is closed, so no frames are
+lost.
 
-In an open cluster, any program can introduce itself as a peer.  If the unfinished frames of all
-peers take more than ``UNFINISHED_BYTES_MAX``, the peer with the longest one is disconnected, unless
-it is expected.
+In an open cluster, any program can claim to be a peer. If the incomplete frames of all peers exceed
+``UNFINISHED_BYTES_MAX``, the unexpected peer with the most buffered data is disconnected.
 
-This module does not know the content of the frames.
+This module does not interpret the contents of the frames.
 """
 
 import asyncio
@@ -49,53 +49,62 @@ from waypost.errors import Invalid, ProtocolViolation, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 PING_S: Final = 0.25
+"""The ping interval for idle links. A peer must miss twelve pings to reach ``DEAD_S``."""
 WANTS: Final = "wants"
 DEAD_S: Final = 3.0
-"""If a peer has been silent for this long, although it has to ping, the connections are renewed."""
+"""How long a peer may be silent before both connections are reset. It tolerates short pauses."""
 UNSENT_BYTES_MAX: Final = 8 << 20
+"""The send buffer limit per peer. It bounds the memory that a slow or dead peer can consume."""
 SMALL_BYTES: Final = 4 << 10
-"""Smaller messages are accepted up to twice the limit: a heartbeat costs nothing to keep."""
+"""Messages up to this size may use twice the buffer limit, so that heartbeats still get through."""
 UNFINISHED_BYTES_MAX: Final = 32 << 20
-"""Twice what a peer may have to send at once before this node knows of it."""
+"""The limit on buffered incomplete frames from all peers.
+
+It is twice the amount that a legitimate peer may need to send before this node expects it.
+"""
 CONNECT_S: Final = 1.0
+"""The timeout for connecting and the handshake, which need only a few round trips."""
 BACKOFF_MIN_S: Final = 0.02
+"""The first reconnect delay. It is short so that a brief interruption does not cause an election.
+"""
 BACKOFF_MAX_S: Final = 0.5
+"""The longest reconnect delay. It bounds how long a recovered peer stays disconnected."""
 STABLE_S: Final = 1.0
-"""A link that breaks sooner than this is not renewed at once."""
+"""A link that lasted this long reconnects immediately. Others back off to avoid a busy loop."""
 REPLACE_S: Final = 1.0
-"""How long a connection from before a change of the secret may take to be replaced."""
+"""How long an old connection stays open after the secret changes. It allows one connect attempt."""
 
 
 class PeerListener(Protocol):
-    """Receives what happens on the connections."""
+    """The callbacks for events on peer connections."""
 
     def validate_peer(self, nid: int, key: bytes) -> None:
-        """Raise ``Invalid`` unless the owner of a key may speak as this node."""
+        """Raise ``Invalid`` unless the key is allowed to act as the node ``nid``."""
         ...
 
     def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
-        """Frames have arrived together, in this order."""
+        """Handle a batch of frames from a peer, in order of arrival."""
         ...
 
     def peer_came(self, src: int) -> None:
-        """A peer can be reached from now on."""
+        """Handle a peer becoming reachable."""
         ...
 
     def peer_left(self, src: int) -> None:
-        """The connection that a peer had opened has ended, so the peer may be gone."""
+        """Handle the loss of a peer's incoming connection, which may mean that the peer is down."""
         ...
 
     def peer_gone(self, src: int) -> None:
-        """Nothing listens at the peer's address any more."""
+        """Handle a refused connection, which means that the peer's process is no longer running."""
         ...
 
     def peer_out_of_reach(self, src: int) -> None:
-        """The connection to a peer has ended, so what was sent last may be lost."""
+        """Handle the loss of the outgoing connection. Recently sent frames may have been lost."""
         ...
 
 
 class Peers:
-    """The connections of one node to its peers."""
+    """All connections between this node and its peers."""
 
     def __init__(
         self,
@@ -109,9 +118,9 @@ class Peers:
         self.me = me
         self.keys = keys or NodeKeys("", "")
         self.takes_plain = False
-        """Whether nodes without the secret are peers, too."""
+        """Whether peers without the cluster secret are accepted."""
         self.removal = ""
-        """What a peer has said when it refused this node for good."""
+        """The error message if a peer reported that this node was removed, and "" otherwise."""
         self._successors: dict[int, PeerLink] = {}
         self._replaced: set[_Inbound] = set()
         self._listener = listener
@@ -127,23 +136,27 @@ class Peers:
         self._is_closing = False
         self._timer = self._loop.call_later(PING_S, self._on_timer)
 
-    # Which peers to connect to
+    # Link management
 
     def want(self, peers: dict[int, str]) -> None:
-        """Keep links to these peers and to all that connect here; drop all others."""
+        """Set the expected peers by id and address.
+
+        Links are kept to these peers and to any peer that connects to this node. All other links
+        are closed.
+        """
         if peers == self._wanted:
             return
         self._wanted = dict(peers)
         self._update_links()
 
     def _update_links(self) -> None:
-        # What a peer says about its address is newer than what an epoch says.
+        # The address in a peer's hello is more recent than the address in the epoch.
         addresses_now = {nid: inbound.hello.address for nid, inbound in self._inbound.items()}
         addresses = self._wanted | {
             nid: address for nid, address in addresses_now.items() if address
         }
         addresses.pop(self.me.nid, None)
-        # Another node may have had this node's present address before.  It is not there any more.
+        # Skip stale entries for nodes that previously used this node's address.
         addresses = {nid: at for nid, at in addresses.items() if at != self.me.address}
         for nid, link in list(self._links.items()):
             if addresses.get(nid) != link.address:
@@ -153,7 +166,7 @@ class Peers:
                 self._links[nid] = PeerLink(self, nid, address)
 
     def reconsider(self) -> None:
-        """End the connections of peers that are no longer trusted; replace those that must be."""
+        """Disconnect peers that are no longer trusted, and replace links that use an old secret."""
         for inbound in (*self._inbound.values(), *self._replaced):
             if not self._is_trusted(inbound.hello.nid, inbound.credentials):
                 inbound.abort()
@@ -168,7 +181,7 @@ class Peers:
                 self._loop.call_later(REPLACE_S, self._replace_link, self._successors[nid])
 
     def is_verified(self, nid: int) -> bool:
-        """Whether a peer is connected by the present secret, if there is one, and still trusted."""
+        """Return True if a peer is connected, is trusted and uses the current secret, if any."""
         inbound = self._inbound.get(nid)
         if inbound is None or inbound.credentials.fingerprint != self.keys.fingerprint:
             return False
@@ -198,50 +211,53 @@ class Peers:
         self._update_links()
 
     def dial_options(self, nid: int) -> dict[str, Any]:
-        """How to connect to a peer: by TLS, unless it may come without the secret and has."""
+        """Return the options for connecting to a peer.
+
+        TLS is used unless plaintext peers are allowed and this peer connected in plaintext.
+        """
         inbound = self._inbound.get(nid)
         is_plain = self.takes_plain and inbound is not None and not inbound.credentials.key
         return {} if is_plain else self.keys.dials
 
     def last_contact_ns(self, nid: int) -> int:
-        """Return when a peer was last heard from, by this node's clock; 0 if never."""
+        """Return the local time of the last frame from a peer, or 0 if there has been none."""
         return self._last_contact_ns.get(nid, 0)
 
     def hello_of(self, nid: int) -> PeerHello | None:
-        """Return how a peer has introduced itself, if it is connected."""
+        """Return the hello message of a peer, or None if the peer is not connected."""
         inbound = self._inbound.get(nid)
         return None if inbound is None else inbound.hello
 
     @property
     def present(self) -> Iterable[PeerHello]:
-        """The peers that are connected to this node."""
+        """The hello messages of the peers that are connected to this node."""
         return [inbound.hello for inbound in self._inbound.values()]
 
     def is_up(self, nid: int) -> bool:
-        """Whether a peer can be reached now."""
+        """Return True if the outgoing link to a peer is up."""
         link = self._links.get(nid)
         return link is not None and link.is_up
 
     # Sending
 
     def send(self, nid: int, kind: int, body: bytes) -> bool:
-        """Send a frame; returns False if there is no connection or the peer is too slow."""
+        """Send a frame. Return False if the link is down or its send buffer is full."""
         link = self._links.get(nid)
         return link is not None and link.send(kind, body)
 
     def flush(self) -> None:
-        """Send everything now instead of at the end of this turn of the event loop."""
+        """Write all queued frames now instead of at the end of the event loop iteration."""
         for link in self._links.values():
             link.flush()
 
     # Accepting connections
 
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
-        """Take over a connection whose first frame is ``PEER_HELLO``, or refuse it."""
+        """Accept or reject a connection whose first frame is ``PEER_HELLO``."""
         try:
             credentials = peer_credentials(transport)
-            # A peer dials with a new secret only once the log has decided on it.  This node may not
-            # be able to learn that from the log, since the others refuse its old secret by now.
+            # A peer uses a new secret only after the rotation is committed. This node may be unable
+            # to learn that from the log, because the other nodes already reject its old secret.
             self.keys.use_staged(credentials.fingerprint)
             self.require_secret(credentials)
             hello = msgspec.structs.replace(
@@ -250,19 +266,22 @@ class Peers:
             self._listener.validate_peer(hello.nid, credentials.key)
             self._check(hello)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            _refuse(transport, Invalid(f"peer hello: {error}", field="hello"))
+            _refuse(
+                transport,
+                Invalid(f"The peer's hello message is malformed: {error}.", field="hello"),
+            )
             return
         except WaypostError as error:
             is_usual = getattr(error, "field", "") == WANTS
             if not is_usual and error.message != self._refused:
                 self._refused = error.message
-                log.error("refused %s", error.message)
+                log.error("Rejected a peer connection. %s", error.message)
             _refuse(transport, error)
             return
         before = self._inbound.pop(hello.nid, None)
         if (
             before is not None and before.credentials != credentials
-        ):  # its last frames may be on their way
+        ):  # Its last frames may still be in transit.
             self._replaced.add(before)
             self._loop.call_later(REPLACE_S, before.abort)
         elif before is not None:
@@ -278,35 +297,35 @@ class Peers:
             link.connect_now()
 
     def require_secret(self, credentials: PeerCredentials) -> None:
-        """Raise ``Invalid`` unless a node has proved the secret, or need not."""
+        """Raise ``Invalid`` if the peer must authenticate with the current secret but did not."""
         if self._is_outdated(credentials):
             require_secret(credentials, self.keys.fingerprint)
 
     def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
-        """Raise ``Invalid`` unless a node has proved to be this one, or need not."""
+        """Raise ``Invalid`` unless the credentials are acceptable for the node ``nid``."""
         self.require_secret(credentials)
         self._listener.validate_peer(nid, credentials.key)
 
     def refused(self, error: Invalid) -> None:
-        """A peer has refused this node."""
+        """Handle a rejection by a peer, and record it if this node was removed."""
         if error.field == "removed" and not self.removal:
-            self.removal = error.message.replace("key: it", "this node")
-            log.error("%s: stop it, and erase its data directory", self.removal)
+            self.removal = error.message
+            log.error("%s Stop this node and erase its data directory.", self.removal)
 
     def _check(self, hello: PeerHello) -> None:
-        who = f"peer {hello.name!r} at {hello.address or 'an unknown address'}"
+        who = f"Peer {hello.name!r} at {hello.address or 'an unknown address'}"
         if hello.cluster != self.me.cluster or hello.lineage != self.me.lineage:
             raise Invalid(
-                f"{who} belongs to cluster {hello.cluster} (lineage {hello.lineage:x}), this is "
-                f"cluster {self.me.cluster} (lineage {self.me.lineage:x}): check the addresses, or "
-                "empty its data directory to let it join",
+                f"{who} belongs to cluster {hello.cluster} (lineage {hello.lineage:x}), but this "
+                f"is cluster {self.me.cluster} (lineage {self.me.lineage:x}). Check the "
+                "addresses, or empty the peer's data directory so that it can join.",
                 field="cluster",
             )
         if hello.wants not in (0, self.me.nid):
-            # As a new connection of that peer, it would end the present one.
+            # Accepting this misdirected connection would close the peer's existing connection.
             raise Invalid(
-                f"{who} looks for node {hello.wants:08x}, and this is node {self.me.name!r} "
-                f"({self.me.nid:08x}) now",
+                f"{who} tried to reach node {hello.wants:08x}, but this address now belongs to "
+                f"node {self.me.name!r} ({self.me.nid:08x}).",
                 field=WANTS,
             )
         before = self._inbound.get(hello.nid)
@@ -317,22 +336,23 @@ class Peers:
         )
         if is_second:
             raise Invalid(
-                f"{who} has the node id {hello.nid:08x} of another running process: was its data "
-                "directory copied? Stop one of them and empty its directory",
+                f"{who} has the same node id ({hello.nid:08x}) as another running process, "
+                "possibly because a data directory was copied. Stop one of the two and empty its "
+                "data directory.",
                 field="nid",
             )
 
-    # Called by the connections
+    # Callbacks from the connections
 
     def on_frames(self, inbound: "_Inbound", frames: list[tuple[int, int, bytes]]) -> None:
-        """Pass on the frames of one chunk."""
+        """Record the contact, and pass the received frames to the listener."""
         self._last_contact_ns[inbound.hello.nid] = self._clock()
         if len(frames) == 1 and frames[0][0] == peer_frames.PEER_PING:
             return
         self._listener.on_peer_frames(inbound.hello.nid, frames)
 
     def keeps_unfinished(self, more: int) -> None:
-        """Count what the connections keep of frames that are not complete yet."""
+        """Add to the count of bytes in incomplete frames, and enforce ``UNFINISHED_BYTES_MAX``."""
         self._unfinished_bytes += more
         if self._unfinished_bytes > UNFINISHED_BYTES_MAX:
             unexpected = [each for nid, each in self._inbound.items() if nid not in self._wanted]
@@ -340,14 +360,14 @@ class Peers:
                 max(unexpected, key=lambda each: each.unfinished_bytes).abort()
 
     def left(self, inbound: "_Inbound") -> None:
-        """A connection that a peer had opened has ended."""
+        """Handle the loss of an incoming connection."""
         nid = inbound.hello.nid
         self._replaced.discard(inbound)
         if self._inbound.get(nid) is inbound:
             del self._inbound[nid]
             if not self._is_closing:
                 if nid not in self._wanted:
-                    self._update_links()  # the peer will send its address when it comes back
+                    self._update_links()  # The peer will send its address again when it reconnects.
                 self._listener.peer_left(nid)
 
     def link_up(self, link: "PeerLink") -> None:
@@ -360,12 +380,12 @@ class Peers:
             self._listener.peer_out_of_reach(link.nid)
 
     def link_refused(self, link: "PeerLink") -> None:
-        """Nothing listens at the address of a link any more."""
+        """Notify the listener that the peer's address refuses connections."""
         if not self._is_closing and self._links.get(link.nid) is link:
             self._listener.peer_gone(link.nid)
 
     def random(self) -> float:
-        """Return a random number for the jitter."""
+        """Return a random number for backoff jitter."""
         return self._random()
 
     def _on_timer(self) -> None:
@@ -380,7 +400,7 @@ class Peers:
         self._timer = self._loop.call_later(PING_S, self._on_timer)
 
     async def close(self) -> None:
-        """Send what is still to be sent, and close every connection."""
+        """Flush the queued frames and close all connections."""
         self._is_closing = True
         self._timer.cancel()
         links = [*self._links.values(), *self._successors.values()]
@@ -394,7 +414,7 @@ class Peers:
 
 
 class PeerLink(asyncio.Protocol):
-    """The connection that this node keeps open to one peer.  It only sends on it."""
+    """An outgoing, send-only connection to one peer that reconnects automatically."""
 
     def __init__(self, peers: Peers, nid: int, address: str) -> None:
         self.nid = nid
@@ -417,15 +437,14 @@ class PeerLink(asyncio.Protocol):
 
     async def _keep_connected(self) -> None:
         backoff = BACKOFF_MIN_S
-        may_have_ended = (
-            False  # the link broke, and it is unknown whether the peer's process still runs
-        )
+        # True after the link breaks, until it is known whether the peer's process has exited.
+        may_have_ended = False
         while True:
             self._connect_now.clear()
             try:
                 await self._dial()
             except (OSError, TimeoutError, UnicodeError, ValueError, WaypostError) as error:
-                self._log_failure(str(error) or "no answer in time")
+                self._log_failure(str(error) or "Timed out.")
                 if may_have_ended and getattr(error, "errno", 0) == errno.ECONNREFUSED:
                     may_have_ended = False
                     self._peers.link_refused(self)
@@ -437,10 +456,10 @@ class PeerLink(asyncio.Protocol):
                 self._peers.link_down(self)
                 if self._loop.time() - connected_at > STABLE_S:
                     self._drop()
-                    continue  # at once: a refused connection shows that the process has ended
+                    continue  # Retry now. A refused connection shows that the peer has exited.
             self._drop()
             with contextlib.suppress(TimeoutError):
-                # Not wait_for: in Python 3.11 it may lose the cancellation that ends this task.
+                # Avoid wait_for, which in Python 3.11 can swallow the cancellation of this task.
                 async with asyncio.timeout(backoff * (0.5 + self._peers.random())):
                     await self._connect_now.wait()
             backoff = min(2 * backoff, BACKOFF_MAX_S)
@@ -454,7 +473,7 @@ class PeerLink(asyncio.Protocol):
             options = self._peers.dial_options(self.nid)
             transport, _ = await self._loop.create_connection(lambda: self, host, port, **options)
             if transport.is_closing():
-                raise ConnectionResetError("closed by the peer")
+                raise ConnectionResetError("The peer closed the connection.")
             self.credentials = peer_credentials(transport)
             self._peers.require_secret(self.credentials)
             hello = msgspec.structs.replace(self._peers.me, wants=self.nid)
@@ -462,7 +481,9 @@ class PeerLink(asyncio.Protocol):
             welcome = await self._welcomed
         if welcome.nid != self.nid:
             raise Invalid(
-                f"{self.address} is node {welcome.name!r} ({welcome.nid:08x}) now", field="nid"
+                f"The address {self.address} now belongs to node {welcome.name!r} "
+                f"({welcome.nid:08x}).",
+                field="nid",
             )
         self._peers.require_peer(self.nid, self.credentials)
         self._why = ""
@@ -472,14 +493,14 @@ class PeerLink(asyncio.Protocol):
     def _log_failure(self, why: str) -> None:
         if why != self._why:
             self._why = why
-            log.info("cannot reach peer %08x at %s: %s", self.nid, self.address, why)
+            log.info("Cannot reach peer %08x at %s: %s", self.nid, self.address, why)
 
     def connect_now(self) -> None:
-        """Connect at once: the peer is there."""
+        """Skip the current backoff, because the peer is known to be up."""
         self._connect_now.set()
 
     def send(self, kind: int, body: bytes) -> bool:
-        """Send a frame, or drop it."""
+        """Queue a frame. Drop it and return False if the link is down or the buffer is full."""
         transport = self._transport
         if transport is None or not self.is_up:
             return False
@@ -495,7 +516,7 @@ class PeerLink(asyncio.Protocol):
         return True
 
     def flush(self) -> None:
-        """Pass all collected frames to the transport, in one call."""
+        """Write all queued frames to the transport in one call."""
         self._is_flush_due = False
         if self._outbox and self._transport is not None:
             self._has_sent = True
@@ -504,13 +525,13 @@ class PeerLink(asyncio.Protocol):
         self._outbox_bytes = 0
 
     def ping(self) -> None:
-        """Send a ping, unless something else was sent since the last one."""
+        """Send a ping if the link has been idle since the previous call."""
         if self.is_up and not self._has_sent:
             self.send(peer_frames.PEER_PING, b"")
         self._has_sent = False
 
     def abort(self) -> None:
-        """Close the connection; it is opened again."""
+        """Abort the current connection. The link then reconnects."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -526,13 +547,13 @@ class PeerLink(asyncio.Protocol):
         self._outbox = []
         self._outbox_bytes = 0
 
-    # Called by asyncio
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Handle the answer to the hello.  The peer sends nothing after that."""
+        """Handle the response to the hello, which is the only frame that the peer sends."""
         try:
             for kind, _, body in self._reader.feed(data):
                 if kind == PEER_WELCOME and not self._welcomed.done():
@@ -549,12 +570,14 @@ class PeerLink(asyncio.Protocol):
         self._transport = None
         self.is_up = False
         if not self._welcomed.done() and not self.task.done():
-            self._welcomed.set_exception(exc or ConnectionResetError("closed by the peer"))
+            self._welcomed.set_exception(
+                exc or ConnectionResetError("The peer closed the connection.")
+            )
         self._lost.set()
 
 
 class _Inbound(asyncio.Protocol):
-    """A connection that a peer has opened.  It only receives on it."""
+    """An incoming, receive-only connection from a peer."""
 
     def __init__(
         self,
@@ -578,7 +601,7 @@ class _Inbound(asyncio.Protocol):
             if frames:
                 self._peers.on_frames(self, frames)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            log.error("peer %s does not speak the protocol: %s", self.hello.name, error)
+            log.error("Peer %s violated the protocol: %s", self.hello.name, error)
             self._transport.abort()
 
     def _keep_unfinished(self, count: int) -> None:

@@ -1,11 +1,12 @@
-"""The native port of a node.  It is open before the node runs.
+"""The listener for a node's native port, which opens before the node is ready.
 
-While a node looks for its cluster, other nodes that do the same are answered on this port.  Later
-it belongs to the native door.  A client that connects while nobody answers, because the log is
-still being read, has to wait; what it has sent is kept.
+During bootstrap, the port serves requests from other nodes that are also looking for their cluster.
+Afterwards it serves the native API. If a client connects before any handler is installed, for
+example while the log is being replayed, its data is buffered until then.
 
-A node with keys speaks TLS as well as plain.  The first byte tells which: a frame that began with
-that of TLS would be larger than any frame may be.
+A node with a cluster secret accepts both TLS and plaintext on this port. The first byte
+distinguishes them, because a frame that started with the TLS marker would exceed the maximum frame
+size.
 """
 
 import asyncio
@@ -19,45 +20,49 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, Rank, TlsListener
 
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
-"""A client that sends more than this before it can be answered is disconnected."""
+"""The buffer limit for a connection without a handler. A client needs to send only its handshake.
+"""
 _UNSENT_BYTES_MAX: Final = 128 << 10
+"""The limit on unsent data in the kernel. It is low so that slow readers are detected early."""
 
 
 class NativePort:
-    """One listening port."""
+    """The listening socket for native clients and peers."""
 
     def __init__(self, host: str, port: int, keys: NodeKeys | None = None) -> None:
         self.keys = keys or NodeKeys("", "")
         self.handshakes = HandshakeQueue()
-        """The node's other ports share it."""
+        """The TLS handshake queue, which is shared with the node's other ports."""
         self._host = host
         self._port = port
         self._listeners: list[TlsListener] = []
         self._server: asyncio.Server | None = None
         self._enter: Callable[[], asyncio.Protocol] | None = None
         self._waiting: dict[_WaitingConnection, None] = {}
-        """The connections that wait for an answer, in order."""
+        """The connections that are waiting for a handler, in order of arrival."""
 
     def enter(self, make: Callable[[], asyncio.Protocol]) -> None:
-        """Use ``make`` to create the protocol of each connection, including those that wait."""
+        """Install ``make`` as the protocol factory for all new and waiting connections."""
         self._enter = make
         waiting, self._waiting = self._waiting, {}
         for connection in waiting:
             connection.hand_over(make())
 
     async def open(self) -> tuple[str, int]:
-        """Listen, and return the host and port.  Port 0 asks for any free port."""
+        """Start listening, and return the bound host and port. Port 0 selects a free port."""
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._made, self._host, self._port, backlog=BACKLOG)
+        self._server = await loop.create_server(
+            self._make_protocol, self._host, self._port, backlog=BACKLOG
+        )
         for listener in self._server.sockets:
-            _keep_little_unsent(listener)
+            _limit_unsent_bytes(listener)
         address = self._server.sockets[0].getsockname()
-        self.keys.on_change.append(self._take_tls)
-        self._take_tls()
+        self.keys.on_change.append(self._enable_tls)
+        self._enable_tls()
         return address[0], address[1]
 
-    def _take_tls(self) -> None:
-        """Once there is a secret, go on with the same sockets, so that no connection is refused."""
+    def _enable_tls(self) -> None:
+        """Enable TLS once a secret exists, reusing the sockets so that no connection is refused."""
         if self.keys.accepts is None or self._server is None or not self._server.is_serving():
             return
         sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in self._server.sockets]
@@ -67,7 +72,7 @@ class NativePort:
                 each,
                 self.handshakes,
                 lambda: self.keys.accepts,
-                self._made,
+                self._make_protocol,
                 rank=self._rank,
                 takes_plain=True,
             )
@@ -82,7 +87,7 @@ class NativePort:
                 return "client"
         return "unauthenticated"
 
-    def _made(self) -> asyncio.Protocol:
+    def _make_protocol(self) -> asyncio.Protocol:
         return _WaitingConnection(self._waiting) if self._enter is None else self._enter()
 
     def close(self) -> None:
@@ -101,7 +106,7 @@ class NativePort:
 
 
 class _WaitingConnection(asyncio.Protocol):
-    """A connection that waits until the node can answer."""
+    """A placeholder protocol that buffers incoming data until the node installs a handler."""
 
     def __init__(self, waiting: "dict[_WaitingConnection, None]") -> None:
         self._waiting = waiting
@@ -109,12 +114,12 @@ class _WaitingConnection(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start to wait."""
+        """Add this connection to the waiting list."""
         self._transport = cast("asyncio.Transport", transport)
         self._waiting[self] = None
 
     def data_received(self, data: bytes) -> None:
-        """Keep what the client sends."""
+        """Buffer the data, and disconnect the client if it sends too much."""
         self._received += data
         if len(self._received) > WAITING_BYTES_MAX:
             self.abort()
@@ -123,7 +128,7 @@ class _WaitingConnection(asyncio.Protocol):
         self._waiting.pop(self, None)
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Let ``protocol`` take over, as if it had been there from the start."""
+        """Transfer the connection to ``protocol`` and replay the buffered data."""
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
         if self._received:
@@ -134,12 +139,12 @@ class _WaitingConnection(asyncio.Protocol):
         self._transport.abort()
 
 
-def _keep_little_unsent(listener: socket.socket) -> None:
-    """Limit how much unsent data the kernel buffers (``TCP_NOTSENT_LOWAT``, tcp(7)).
+def _limit_unsent_bytes(listener: socket.socket) -> None:
+    """Limit how much unsent data the kernel buffers (``TCP_NOTSENT_LOWAT``, see tcp(7)).
 
-    By default it takes megabytes, and reports free space only when a third of them is gone.  For
-    minutes, a node could not see whether a client reads at all, and a slow client would get
-    outdated changes.
+    By default, the kernel buffers megabytes and reports free space only after a third has been
+    sent. A node could then take minutes to notice that a client has stopped reading, and a slow
+    client would receive outdated changes.
     """
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES_MAX)

@@ -1,4 +1,4 @@
-"""Passes the bytes of one connection on to another, in both directions."""
+"""Relay bytes between two connections in both directions."""
 
 import asyncio
 import contextlib
@@ -6,10 +6,11 @@ from typing import Final
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 _CHUNK_BYTES: Final = 64 << 10
+"""The maximum size of one read. It matches the default buffer limit of asyncio streams."""
 
 
 async def relay(one: Stream, other: Stream) -> None:
-    """Go on until either side ends, and close both.  A slow reader slows the sender down."""
+    """Copy data both ways with backpressure until either side closes, then close both sides."""
     tasks = [
         asyncio.create_task(_copy(one[0], other[1])),
         asyncio.create_task(_copy(other[0], one[1])),

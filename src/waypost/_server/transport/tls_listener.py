@@ -1,8 +1,9 @@
-"""Accepts connections by TLS, at a pace that leaves the event loop to those who are connected.
+"""Accept TLS connections at a limited rate, so that handshakes cannot starve existing clients.
 
-A handshake costs one to five milliseconds, and any stranger can ask for one.  So all ports
-share one queue.  Networks take turns in it, and within a network the latest connection is first,
-because its client is the most likely to be still waiting.  Other nodes have their own queue.
+A handshake costs one to five milliseconds of CPU time, and any unauthenticated client can start
+one. All ports therefore share one handshake queue. Client networks are served round-robin. Within a
+network the newest connection goes first, because its client is the most likely to still be waiting.
+Cluster nodes have a separate queue.
 """
 
 import asyncio
@@ -22,25 +23,34 @@ from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
 log = logging.getLogger("waypost.server")
 
 BACKLOG: Final = 4096
+"""The listen backlog. It matches Linux's default maximum, to absorb bursts of reconnects."""
 _HANDSHAKES_AT_ONCE: Final = 4
-"""A pause takes two turns of the event loop, which on a busy node are longer than a handshake."""
+"""The number of handshakes started between pauses.
+
+They are batched because a pause takes two event loop iterations, which on a busy node is longer
+than a handshake.
+"""
 _PAUSE_S: Final = 0.001
+"""The delay before a batch's CPU time is measured, which lets its handshakes run first."""
 _PAUSE_PER_SPENT: Final = 2
-"""A handshake is followed by a pause twice as long, so they take a third of the time at most."""
+"""The ratio of pause time to handshake time. It limits handshakes to a third of the CPU time."""
 BEGIN_S: Final = 5.0
-"""How long a connection may take until its handshake is over."""
+"""The time limit for completing a handshake, so that idle connections cannot hold their slots."""
 _ACCEPTS_AT_ONCE: Final = 16
+"""The maximum number of accepts per event loop iteration, so that a flood cannot block the loop."""
 _ACCEPT_AGAIN_S: Final = 0.1
+"""The delay after a failed accept. The socket stays readable, so retrying directly would spin."""
 _TLS: Final = b"\x16"
-"""The first byte of TLS (RFC 8446, section 5.1)."""
+"""The first byte of a TLS handshake record (RFC 8446, section 5.1)."""
 _RECORD_HEAD_BYTES: Final = 5
+"""The size of a TLS record header (RFC 8446, section 5.1)."""
 
 Rank = Literal["node", "client", "unauthenticated"]
-"""What a connection claims to be in its first message.  That decides only how long it waits."""
+"""The unverified role that a ClientHello claims. It affects only the queueing of the handshake."""
 
 
 class HandshakeQueue:
-    """Decides whose handshake is next."""
+    """Schedules TLS handshakes fairly and limits the CPU time that they use."""
 
     def __init__(self) -> None:
         self._lanes: dict[Hashable, deque[tuple[asyncio.Future[None], Callable[[], bool]]]] = {}
@@ -57,10 +67,13 @@ class HandshakeQueue:
                     queue.spent_s += time.thread_time() - began_s
 
         self.timed_tls: type[ssl.SSLObject] = TimedTls
-        """Handshakes by this class add their processor time to ``spent_s``."""
+        """An ``SSLObject`` subclass that adds the CPU time of its handshakes to ``spent_s``."""
 
     async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
-        """Return when it is this connection's turn; is cancelled if its client has left by then."""
+        """Wait until a connection may start its handshake.
+
+        The wait is canceled if ``has_left`` reports that the client has disconnected by then.
+        """
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = self._lanes.setdefault(lane, deque())
         waiting.append((turn, has_left))
@@ -69,7 +82,7 @@ class HandshakeQueue:
         try:
             await turn
         finally:
-            while waiting and waiting[0][0].done():  # the oldest are the ones that time out
+            while waiting and waiting[0][0].done():  # The oldest waiters time out first.
                 waiting.popleft()
 
     def _pause(self) -> None:
@@ -97,7 +110,7 @@ class HandshakeQueue:
 
 
 class TlsListener:
-    """One listening socket."""
+    """Accepts connections on one socket and runs their TLS handshakes through a queue."""
 
     def __init__(
         self,
@@ -109,7 +122,7 @@ class TlsListener:
         rank: Callable[[bytes], Rank] = lambda _: "unauthenticated",
         takes_plain: bool = False,
     ) -> None:
-        """Accept connections from now on.  With ``takes_plain``, the first byte tells TLS apart."""
+        """Start accepting connections. If ``takes_plain`` is set, plaintext is accepted too."""
         self.address: tuple[str, int] = listener.getsockname()[:2]
         self._listener = listener
         self._queue = queue
@@ -119,7 +132,7 @@ class TlsListener:
         self._takes_plain = takes_plain
         self._queue_of_nodes = HandshakeQueue()
         self._beginning: dict[asyncio.Task[None], str] = {}
-        """With the network that each comes from, the oldest first."""
+        """The source network of each connection that is still being set up, oldest first."""
         self._by_network: Counter[str] = Counter()
         self._beginning_max = min(BACKLOG, files_max() // RESERVE_SHARE // 4)
         self._loop = asyncio.get_running_loop()
@@ -127,7 +140,7 @@ class TlsListener:
         self._listen()
 
     def close(self) -> None:
-        """Accept no more connections, and drop those that have not begun."""
+        """Stop accepting connections, and drop those that are still being set up."""
         if self._listener.fileno() >= 0:
             self._loop.remove_reader(self._listener)
             self._listener.close()
@@ -144,8 +157,8 @@ class TlsListener:
                 client, address = self._listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
-            except OSError as error:  # such as no free file descriptor
-                log.warning("no connection can be accepted: %s", error)
+            except OSError as error:  # For example, the process is out of file descriptors.
+                log.warning("Cannot accept connections: %s", error)
                 self._loop.remove_reader(self._listener)
                 self._loop.call_later(_ACCEPT_AGAIN_S, self._listen)
                 return
@@ -177,34 +190,38 @@ class TlsListener:
                 head = await _peek(client, _RECORD_HEAD_BYTES)
                 context = None
                 if head.startswith(_TLS):
-                    # The whole record, or many could take their turns now and finish all at once.
+                    # Wait for the whole record. Otherwise, many clients could pass the queue with a
+                    # partial record and then complete their handshakes simultaneously.
                     size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
                     rank = self._rank(await _peek(client, size))
                     queue = self._queue_of_nodes if rank == "node" else self._queue
                     await queue.wait((network, rank), lambda: _has_left(client))
                     context = self._context()
-                    assert context is not None, "a node that has had a secret keeps one"
+                    assert context is not None, "A node never loses its secret once it has one."
                     context.sslobject_class = queue.timed_tls
                 elif not self._takes_plain:
                     return
                 await self._loop.connect_accepted_socket(
                     self._make_protocol,
-                    socket.socket(fileno=client.detach()),  # from here on, the transport closes it
+                    socket.socket(fileno=client.detach()),  # The transport now owns the socket.
                     ssl=context,
                 )
         except OSError as error:
-            log.debug("a connection did not begin: %s", error)
+            log.debug("Connection setup failed: %s", error)
 
 
 def _has_left(client: socket.socket) -> bool:
-    """Whether a client has given up.  Handshakes for such would make the next ones give up, too."""
+    """Return True if the client has disconnected.
+
+    Handshakes for such clients would waste time and cause the next clients to time out too.
+    """
     poll = select.poll()
     poll.register(client, getattr(select, "POLLRDHUP", select.POLLHUP))
     return bool(poll.poll(0))
 
 
 async def _peek(client: socket.socket, size: int) -> bytes:
-    """Wait for the first bytes that a client sends, and leave them to be read again."""
+    """Wait for the first ``size`` bytes from a client, and return them without consuming them."""
     with contextlib.suppress(BlockingIOError):
         if len(data := client.recv(size, socket.MSG_PEEK)) == size:
             return data
@@ -217,12 +234,16 @@ async def _peek(client: socket.socket, size: int) -> bytes:
         loop.remove_reader(client)
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
     if len(data := client.recv(size, socket.MSG_PEEK)) < size:
-        raise ConnectionResetError("closed by the client")
+        raise ConnectionResetError("The client closed the connection.")
     return data
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Open a listening socket.  Raises ``OSError`` if the address cannot be used."""
+    """Open a listening socket.
+
+    Raises:
+        OSError: The address cannot be resolved or bound.
+    """
     family, *_, address = socket.getaddrinfo(
         host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )[0]

@@ -17,6 +17,7 @@ import msgspec
 from waypost._protocol import wire
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._server.api.native.handler import RequestHandler
+from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.node import Node
@@ -346,7 +347,8 @@ class NativeConnection(asyncio.Protocol):
     def fault(self, frame_id: int, error: WaypostError) -> None:
         """Say why a request failed, or with an id of 0 why the connection ends."""
         if isinstance(error, Denied):
-            self.client_info.note("denied", error.message.partition(": ")[0])
+            operation = error.operation if isinstance(error, OperationDenied) else error.message
+            self.client_info.note("denied", operation)
         elif isinstance(error, Unauthenticated):
             self.client_info.note_refusal(error)
         fault = wire.Fault(

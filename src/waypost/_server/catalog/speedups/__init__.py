@@ -1,12 +1,13 @@
-"""The optional compiled part: validates and applies the most frequent commands on their bytes.
+"""An optional C extension that validates and applies common commands without decoding them.
 
-The Python code is the reference.  The C code takes only *plain* writes: ``Register``, ``SetHealth``
-and ``Deregister``, encoded as ``encode_part`` does it.  It never refuses anything.  Whatever it is
-not sure of, such as a client's text beyond ASCII, goes to the Python code, which decides and
-explains.
+The Python code is the reference implementation. The C code handles only *plain* writes, which
+consist of ``Register``, ``SetHealth`` and ``Deregister`` commands in the encoding that
+``encode_part`` produces. It never refuses a command. Any unusual input, such as non-ASCII text from
+a client, falls back to the Python code, which makes the decision and builds the error.
 
-Read ``msgpack.h``, then ``commands.h``, then ``validate.c`` and ``apply.c``.  ``docs/speed.md``
-says why it is written in C, and how it is tested.  ``WAYPOST_PURE=1`` switches it off.
+Read ``msgpack.h`` first, then ``commands.h``, ``validate.c`` and ``apply.c``. ``docs/speed.md``
+explains why the extension is written in C and how it is tested. Set ``WAYPOST_PURE=1`` to disable
+it.
 """
 
 import os

@@ -1,19 +1,19 @@
-/* Applies plain commands to the catalog: a new row is put together from the bytes of the command
- * and those of the old row.
+/* Apply commands to the catalog by building each new row from the bytes of the command and of the
+ * old row.
  *
- * Reference: the functions of the same names in catalog/instances.py.  Each function here
- * first asks whether its case is the simple one, and calls `in_python` before it has changed
- * anything if not.  So refusals, takeovers, checks and new services have one implementation.
+ * The functions mirror those with the same names in catalog/instances.py. Each one handles only the
+ * simple case, and otherwise calls `in_python` before it modifies anything. Refusals, takeovers,
+ * checks and new services are therefore implemented only in Python.
  */
 #include "extension.h"
 
 enum { INSTANCES_PER_SERVICE_MAX = 100000 };
 
-/* What is needed of the catalog.  No command replaces one of these. */
+/* Cached references to parts of the catalog. No command replaces these objects. */
 typedef struct {
     PyObject *object;
     PyObject *run_encoded; /* Runs one command in Python: (catalog, bytes) -> outcome. */
-    PyObject *services, *by_name, *changes, *author; /* The ServiceTable, and of it. */
+    PyObject *services, *by_name, *changes, *author; /* The ServiceTable and its fields. */
     PyObject *checked;                               /* CheckTable.instances */
     PyObject *revision_object;
     uint64_t revision, now_ms;
@@ -58,7 +58,7 @@ static PyObject *in_python(const Catalog *catalog, const Command *command) {
     return PyObject_CallFunctionObjArgs(catalog->run_encoded, catalog->object, encoded, NULL);
 }
 
-/* Changing the table.  Reference: `put` and `remove` in catalog/tables/services.py. */
+/* Table updates. These mirror `put` and `remove` in catalog/tables/services.py. */
 
 static PyObject *pack(const Record *record) {
     Writer counter = {NULL, 0};
@@ -69,7 +69,7 @@ static PyObject *pack(const Record *record) {
     return row;
 }
 
-/* Before the first change of a service in an entry, a snapshot under way gets its copy. */
+/* Before an entry first changes a service, save a copy of it for any snapshot in progress. */
 static bool begin_change(const Catalog *catalog, PyObject *service, PyObject *name) {
     OWNED *revision = PyObject_GetAttr(service, names.revision);
     if (!revision || revision == catalog->revision_object)
@@ -92,13 +92,13 @@ static bool count_instances(const Catalog *catalog, long more) {
     return after && PyObject_SetAttr(catalog->services, names.instance_count, after) == 0;
 }
 
-/* `kind` is one of `names.up`, `names.changed` and `names.down`. */
+/* Store and record a change. `kind` is `names.up`, `names.changed` or `names.down`. */
 static bool change(const Catalog *catalog, const Place *place, PyObject *kind, Record *record) {
     record->revision = catalog->revision;
     OWNED *row = pack(record);
-    OWNED *told = row ? PyTuple_Pack(4, place->name, kind, catalog->author, row) : NULL;
-    if (!told || !begin_change(catalog, place->service, place->name) ||
-        PyList_Append(catalog->changes, told))
+    OWNED *item = row ? PyTuple_Pack(4, place->name, kind, catalog->author, row) : NULL;
+    if (!item || !begin_change(catalog, place->service, place->name) ||
+        PyList_Append(catalog->changes, item))
         return false;
     if (kind == names.down)
         return PyDict_DelItem(place->rows, place->id) == 0 && count_instances(catalog, -1);
@@ -107,7 +107,7 @@ static bool change(const Catalog *catalog, const Place *place, PyObject *kind, R
     return kind == names.changed || count_instances(catalog, 1);
 }
 
-/* The commands.  Each returns its outcome. */
+/* Command handlers. Each returns the outcome of its command. */
 
 static PyObject *register_new(const Catalog *catalog, const Command *command, const Place *place) {
     const Instance *given = &command->instance;
@@ -141,7 +141,7 @@ static PyObject *register_new(const Catalog *catalog, const Command *command, co
     return Py_NewRef(incarnation);
 }
 
-/* Whether two maps may have the same pairs in another order, which makes them equal in Python. */
+/* Return true if two maps may differ only in key order, which Python would treat as equal. */
 static bool may_be_reordered(Span one, Span other, bool has_texts) {
     if (one.size != other.size || equal(one, other))
         return false;
@@ -156,7 +156,7 @@ static bool may_be_reordered(Span one, Span other, bool has_texts) {
     return false;
 }
 
-/* Give a record the health of a command, and tell whether that is news. */
+/* Copy a command's health and reason into a record. Return true if either changed. */
 static bool take_health(const Catalog *catalog, const Command *command, Record *record) {
     bool has_other_health = !equal(record->health, command->health);
     bool has_other_why = !equal(record->why, command->why);
@@ -176,11 +176,11 @@ static PyObject *register_again(const Catalog *catalog, const Command *command, 
                         may_be_reordered(given->ports, held->ports, false);
     if (has_moved || is_reordered || equal(record->health, SPAN("draining")))
         return in_python(catalog, command);
-    bool is_news = !equal(given->content, held->content) || !equal(given->name, held->name);
-    is_news |= take_health(catalog, command, record);
+    bool has_changed = !equal(given->content, held->content) || !equal(given->name, held->name);
+    has_changed |= take_health(catalog, command, record);
     held->content = given->content;
     held->name = given->name;
-    if (is_news && !change(catalog, place, names.changed, record))
+    if (has_changed && !change(catalog, place, names.changed, record))
         return NULL;
     return PyLong_FromUnsignedLongLong(held->incarnation);
 }
@@ -205,7 +205,7 @@ static PyObject *deregister(const Catalog *catalog, const Command *command, cons
     return change(catalog, place, names.down, record) ? PyLong_FromLong(0) : NULL;
 }
 
-/* 1 if a check of its own or of its node counts for an instance, 0 if none does, -1 on an error. */
+/* Return 1 if the instance or its node has a check, 0 if not, and -1 on error. */
 static int has_checks(const Catalog *catalog, const Place *place) {
     if (PyDict_Size(catalog->checked) == 0)
         return 0;
@@ -246,15 +246,15 @@ static PyObject *run_all(PyObject *object, PyObject *run_encoded, const Command 
         return NULL;
     for (size_t i = 0; i < count; i++) {
         PyObject *outcome = run(&catalog, &commands[i]);
-        if (!outcome || PyList_SetItem(outcomes, i, outcome)) /* The list takes the reference. */
+        if (!outcome || PyList_SetItem(outcomes, i, outcome)) /* Steals the reference. */
             return NULL;
     }
     return Py_NewRef(outcomes);
 }
 
 PyObject *apply_part(PyObject *object, Span part, PyObject *run_encoded) {
-    /* All commands are read before the first is applied, because Python gets all or none. */
-    Reader in = reader_of(part, true); /* Nothing enters the log unless its texts are UTF-8. */
+    /* Parse all commands before applying any, because a write falls back to Python as a whole. */
+    Reader in = reader_of(part, true); /* All strings in the log are valid UTF-8. */
     size_t count = read_array(&in);
     Command *commands = PyMem_Malloc(count * sizeof(Command));
     if (!commands)

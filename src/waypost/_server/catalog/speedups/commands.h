@@ -1,7 +1,7 @@
-/* Instances, records and plain commands, as places in their bytes.
+/* Parse instances, records and commands into spans that point into their encoded bytes.
  *
- * Reference: the structs of the same names in model.py and commands.py.  If one of them gets
- * another field, the lengths of its array no longer match, and Python does all the work.
+ * These structs mirror the Python structs in model.py and commands.py. If a Python struct gains a
+ * field, the array length no longer matches and all work falls back to Python.
  */
 #pragma once
 
@@ -9,13 +9,13 @@
 
 #include "msgpack.h"
 
-enum { REGISTER = 1, DEREGISTER = 2, SET_HEALTH = 3 }; /* The tags of the commands. */
+enum { REGISTER = 1, DEREGISTER = 2, SET_HEALTH = 3 }; /* The command tags. */
 enum { INSTANCE_FIELDS = 13, RECORD_FIELDS = 7, PAIRS_MAX = 64 };
 
 typedef struct {
     Span service, id, host, zone, version, node, name;
     uint64_t port, incarnation;
-    double weight;    /* 0 if it has none. */
+    double weight;    /* 0 if the instance has no weight. */
     Span meta, ports; /* Encoded maps. */
     Span address;     /* The encoded fields from `service` to `port`. */
     Span content;     /* The encoded fields from `service` to `ports`. */
@@ -30,7 +30,7 @@ typedef struct {
 
 typedef struct {
     uint64_t tag;
-    Instance instance; /* Only `service`, `id` and `incarnation`, unless it is a registration. */
+    Instance instance; /* Except for REGISTER, only `service`, `id` and `incarnation` are set. */
     Span session, health, why;
     Span encoded;
 } Command;
@@ -42,7 +42,7 @@ INLINE void skip_value(Reader *in, bool is_text) {
         read_unsigned(in);
 }
 
-/* A map with texts or numbers as values.  Python would keep only one of two equal keys. */
+/* Read a map of strings or numbers. Fail on duplicate keys, which Python would merge. */
 INLINE Span read_pairs(Reader *in, bool has_texts) {
     const char *start = in->at;
     Span keys[PAIRS_MAX];
@@ -57,7 +57,7 @@ INLINE Span read_pairs(Reader *in, bool has_texts) {
     return since(start, in);
 }
 
-/* For NaN and -0.0, equal bytes and equal numbers are not the same thing, so both fail. */
+/* Read a weight. Fail on NaN and -0.0, for which byte equality differs from numeric equality. */
 INLINE double read_weight(Reader *in) {
     uint8_t head = read_byte(in);
     if (head == NIL)
@@ -79,7 +79,7 @@ INLINE Span read_health(Reader *in) {
 
 INLINE void read_instance(Reader *in, Instance *instance) {
     size_t fields = read_array(in);
-    bool has_name = fields == INSTANCE_FIELDS; /* Older clients do not know the last field. */
+    bool has_name = fields == INSTANCE_FIELDS; /* Older clients omit the last field. */
     expect(in, has_name || fields == INSTANCE_FIELDS - 1);
     const char *start = in->at;
     instance->service = read_text(in);
@@ -124,7 +124,7 @@ INLINE void read_command(Reader *in, Command *command) {
     command->encoded = since(start, in);
 }
 
-/* False for a row that has something in it that no plain command could have. */
+/* Parse a row. Return false if it contains a value that only the Python code can handle. */
 INLINE bool read_record(Span row, Record *record) {
     Reader in = reader_of(row, true);
     expect(&in, read_array(&in) == RECORD_FIELDS);

@@ -1,4 +1,4 @@
-/* The module: takes the arguments of the functions that _extension.pyi describes. */
+/* The module definition and argument parsing. _extension.pyi documents the functions. */
 #include "extension.h"
 
 struct Names names;
@@ -11,33 +11,33 @@ static bool span_of(PyObject *bytes, Span *span) {
     return true;
 }
 
-/* The names of services come again and again, and a string that is kept knows its hash. */
-static PyObject *kept_text(Span text) {
+/* Return a cached str for a service name. Names repeat often, and a str caches its hash. */
+static PyObject *cached_text(Span text) {
     enum { SLOTS = 4096, CHARS_MAX = 256 };
     static struct {
         PyObject *object;
-        Span text; /* Within the object. */
-    } kept[SLOTS];
+        Span text; /* Points into `object`. */
+    } cache[SLOTS];
     if (text.size > CHARS_MAX)
         return new_text(text);
     size_t slot = 0;
     for (size_t i = 0; i < text.size; i++)
         slot = 33 * slot + text.at[i];
     slot %= SLOTS;
-    if (!kept[slot].object || !equal(kept[slot].text, text)) {
+    if (!cache[slot].object || !equal(cache[slot].text, text)) {
         OWNED *object = new_text(text);
         const char *chars = object ? PyUnicode_AsUTF8AndSize(object, NULL) : NULL;
         if (!chars)
             return NULL;
-        Py_XDECREF(kept[slot].object);
-        kept[slot].object = Py_NewRef(object);
-        kept[slot].text = (Span){chars, text.size};
+        Py_XDECREF(cache[slot].object);
+        cache[slot].object = Py_NewRef(object);
+        cache[slot].text = (Span){chars, text.size};
     }
-    return Py_NewRef(kept[slot].object);
+    return Py_NewRef(cache[slot].object);
 }
 
 bool find_place(PyObject *by_name, const Instance *instance, Place *place) {
-    if (!(place->name = kept_text(instance->service)))
+    if (!(place->name = cached_text(instance->service)))
         return false;
     place->service = Py_XNewRef(PyDict_GetItemWithError(by_name, place->name));
     if (!place->service)
@@ -72,7 +72,7 @@ static PyObject *count(PyObject *Py_UNUSED(module), PyObject *bytes) {
 
 static PyObject *validate(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t given) {
     if (given != 3)
-        return PyErr_Format(PyExc_TypeError, "validate takes a part, a session and the services");
+        return PyErr_Format(PyExc_TypeError, "validate() takes exactly 3 arguments");
     Span part;
     Py_ssize_t size;
     const char *session = PyUnicode_AsUTF8AndSize(args[1], &size);
@@ -83,7 +83,7 @@ static PyObject *validate(PyObject *Py_UNUSED(module), PyObject *const *args, Py
 
 static PyObject *apply(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t given) {
     if (given != 3)
-        return PyErr_Format(PyExc_TypeError, "apply_part takes a catalog, a part and a fallback");
+        return PyErr_Format(PyExc_TypeError, "apply_part() takes exactly 3 arguments");
     Py_buffer part;
     if (PyObject_GetBuffer(args[1], &part, PyBUF_SIMPLE) < 0)
         return NULL;
@@ -101,7 +101,7 @@ static PyMethodDef functions[] = {
 
 static struct PyModuleDef module = {
     PyModuleDef_HEAD_INIT,
-    .m_name = "waypost.compiled._extension",
+    .m_name = "waypost._server.catalog.speedups._extension",
     .m_size = -1,
     .m_methods = functions,
 };

@@ -1,7 +1,7 @@
-/* What the functions of the extension share: references, names, and finding an instance.
+/* Shared declarations for reference counting, interned names and instance lookup.
  *
- * Only CPython's stable ABI is used, so one build serves every version from 3.11 on.  A function
- * that returns NULL or false has set a Python exception, unless its comment says otherwise.
+ * The extension uses only the stable ABI, so one build works with CPython 3.11 and later. Unless
+ * documented otherwise, a function that returns NULL or false has set a Python exception.
  */
 #pragma once
 
@@ -10,11 +10,11 @@
 
 #include "commands.h"
 
-/* A variable that is OWNED gives its reference back when it goes out of scope. */
-static inline void give_back(PyObject **object) { Py_XDECREF(*object); }
-#define OWNED __attribute__((cleanup(give_back))) PyObject
+/* An OWNED variable releases its reference when it goes out of scope. */
+static inline void release_ref(PyObject **object) { Py_XDECREF(*object); }
+#define OWNED __attribute__((cleanup(release_ref))) PyObject
 
-/* The attributes and words that are used, as Python strings: `names.rows`. */
+/* Interned Python strings for attribute names and change kinds, such as `names.rows`. */
 // clang-format off
 #define EACH_NAME(DO) \
     DO(author) DO(by_name) DO(captures) DO(changed) DO(changes) DO(checks) DO(down) DO(find) \
@@ -24,10 +24,10 @@ static inline void give_back(PyObject **object) { Py_XDECREF(*object); }
 #define DECLARE(name) PyObject *name;
 extern struct Names { EACH_NAME(DECLARE) } names;
 
-/* Where an instance is in the catalog, or would be. */
+/* The location of an existing or new instance in the catalog. */
 typedef struct {
     PyObject *name;
-    PyObject *service; /* Its ServiceEntry.  If there is none, the rest is NULL, too. */
+    PyObject *service; /* The ServiceEntry. If NULL, all following fields are NULL too. */
     PyObject *rows;
     PyObject *id;
     PyObject *row; /* NULL for a new instance. */

@@ -1,10 +1,11 @@
-/* Reads and writes the few MessagePack values that commands and rows are made of.
+/* A reader and writer for the subset of MessagePack that commands and rows use.
  *
- * A reader takes only the shortest form of each value, which is the one that msgspec writes.  Equal
- * values therefore have equal bytes, and can be compared and copied without decoding them.
+ * The reader accepts only the shortest encoding of each value, which is the encoding that msgspec
+ * writes. Equal values therefore have equal bytes, and can be compared and copied without decoding.
  *
- * A reader that meets anything else fails, and gives empty values from then on.  So a caller reads
- * all of its fields, and asks once at the end.  Only `take` checks bounds, and all go through it.
+ * On any other input, the reader enters a failed state and returns empty values from then on. A
+ * caller can thus read all fields and check for failure once at the end. All reads go through
+ * `take`, which is the only function that checks bounds.
  *
  * Source: https://github.com/msgpack/msgpack/blob/master/spec.md
  */
@@ -14,7 +15,7 @@
 #include <stdint.h>
 #include <string.h>
 
-/* Where all of this is inlined, a reader stays in the processor's registers. */
+/* Forced inlining lets the compiler keep a Reader in registers. */
 #define INLINE static inline __attribute__((always_inline))
 
 enum {
@@ -33,7 +34,7 @@ enum {
     MAP16 = 0xde,
 };
 
-/* Bytes that somebody else owns. */
+/* A borrowed range of bytes. */
 typedef struct {
     const char *at;
     size_t size;
@@ -48,7 +49,7 @@ INLINE bool equal(Span one, Span other) {
 typedef struct {
     const char *at;
     const char *end;
-    bool is_trusted; /* It reads what was checked before, and takes any text. */
+    bool is_trusted; /* The input is already validated, so strings are not checked. */
     bool has_failed;
 } Reader;
 
@@ -63,7 +64,7 @@ INLINE void expect(Reader *in, bool is_so) {
     }
 }
 
-/* Whether it has read all of its bytes without failing. */
+/* Return true if the reader consumed all of its input without failing. */
 INLINE bool is_read(const Reader *in) { return !in->has_failed && in->at == in->end; }
 
 INLINE Span take(Reader *in, size_t size) {
@@ -73,7 +74,7 @@ INLINE Span take(Reader *in, size_t size) {
     return taken;
 }
 
-/* All that was read since the reader was at `start`. */
+/* Return the bytes consumed since the reader was at `start`. */
 INLINE Span since(const char *start, const Reader *in) { return (Span){start, in->at - start}; }
 
 INLINE uint64_t read_big_endian(Reader *in, size_t size) {
@@ -89,7 +90,7 @@ INLINE uint8_t read_byte(Reader *in) {
     return byte.size ? byte.at[0] : 0;
 }
 
-/* A number that would have a shorter form if it were below `least`. */
+/* Read a number, and fail if it is below `least`, because it then has a shorter encoding. */
 INLINE uint64_t read_at_least(Reader *in, size_t size, uint64_t least) {
     uint64_t number = read_big_endian(in, size);
     expect(in, number >= least);
@@ -118,8 +119,9 @@ INLINE size_t read_array(Reader *in) { return read_count(in, FIXARRAY, ARRAY16);
 INLINE size_t read_map(Reader *in) { return read_count(in, FIXMAP, MAP16); }
 
 INLINE bool is_printable(Span text) {
-    /* Eight bytes at a time.  One of the two sums has its top bit set for a byte outside ' ' to
-     * '~'. */
+    /* Check eight bytes at a time. For a byte outside ' ' to '~', either the difference or the sum
+     * has its top bit set.
+     */
     const uint64_t EACH = 0x0101010101010101;
     uint64_t outside = 0, bytes;
     size_t i = 0;
@@ -133,7 +135,7 @@ INLINE bool is_printable(Span text) {
     return !(outside & 0x80 * EACH);
 }
 
-/* The characters of a text, which must be printable ASCII unless the reader trusts it. */
+/* Read a string, which must be printable ASCII unless the input is trusted. */
 INLINE Span read_text(Reader *in) {
     uint8_t head = read_byte(in);
     size_t size = head & 0x1f;
@@ -148,7 +150,7 @@ INLINE Span read_text(Reader *in) {
     return text;
 }
 
-/* A writer without a buffer only counts, which tells how large the buffer must be. */
+/* A writer with a NULL buffer only counts bytes, which gives the required buffer size. */
 typedef struct {
     char *buffer;
     size_t size;
@@ -178,7 +180,7 @@ INLINE void write_unsigned(Writer *out, uint64_t number) {
         write_big_endian(out, UINT8 + width, 1 << width, number);
 }
 
-/* A text that `read_text` could have given: it is shorter than 64 KiB. */
+/* Write a string. Like any result of `read_text`, it must be shorter than 64 KiB. */
 INLINE void write_text(Writer *out, Span text) {
     if (text.size < 1 << 5)
         write_byte(out, FIXSTR | text.size);

@@ -1,11 +1,11 @@
-/* Finds out whether the registrations of a client may go into the log as they are.
+/* Check whether a client's registrations can be appended to the log unchanged.
  *
- * Reference: `validate_instance` in model.py, and `RequestHandler._prepare` in the native door.  This
- * code may say no to what they take, but never yes to what they refuse or rewrite.
+ * This mirrors `validate_instance` in model.py and `RequestHandler._prepare` in the native API. It
+ * may reject input that they accept, but must never accept input that they reject or rewrite.
  */
 #include "extension.h"
 
-/* The limits of model.py and wire.py.  A test goes to both sides of each. */
+/* The limits from model.py and wire.py. A test checks both sides of each limit. */
 enum {
     ID_CHARS_MAX = 128,
     HOST_CHARS_MAX = 253,
@@ -17,7 +17,7 @@ enum {
     COMMANDS_PER_WRITE_MAX = 4096,
 };
 
-/* Where each character may stand. */
+/* Flags for the fields in which each character is allowed. */
 enum { IN_SERVICE = 1, IN_HOST = 2, IN_ID = 4, FIRST_IN_ID = 8 };
 static uint8_t places[256];
 
@@ -26,8 +26,9 @@ static void allow(const char *characters, uint8_t where) {
         places[(uint8_t)*characters] = where;
 }
 
-/* Python gets a service with a capital or a dot, which may be another way to write its name, and a
- * host with a colon, which must be an IPv6 address. */
+/* Two cases fall back to Python. A service name with an uppercase letter or a dot may need
+ * normalization, and a host with a colon must be validated as an IPv6 address.
+ */
 void classify_characters(void) {
     allow("abcdefghijklmnopqrstuvwxyz0123456789", IN_SERVICE | IN_HOST | IN_ID | FIRST_IN_ID);
     allow("ABCDEFGHIJKLMNOPQRSTUVWXYZ", IN_HOST | IN_ID | FIRST_IN_ID);
@@ -85,7 +86,7 @@ static bool is_valid(const Command *command, Span session) {
     // clang-format on
 }
 
-/* Reference: `has_address_of` in catalog/rows.py. */
+/* Mirrors `has_address_of` in catalog/rows.py. */
 static bool has_address_of(Span row, const Instance *instance) {
     Reader in = reader_of(row, true);
     read_array(&in);
@@ -103,7 +104,7 @@ PyObject *validate_part(Span part, Span session, PyObject *by_name) {
         expect(&in, !in.has_failed && is_valid(&command, session));
         if (in.has_failed || command.instance.incarnation)
             continue;
-        /* At another address it is another process: see registry/incarnations.py. */
+        /* A different address means a different process. See `incarnations.py`. */
         OWNED_PLACE place = {0};
         if (!find_place(by_name, &command.instance, &place))
             return NULL;

@@ -10,28 +10,32 @@ from waypost._server.catalog.overlay import overlay
 from waypost.model import Health, InstanceKey, Revision, ServiceName
 
 States = tuple[CheckState, ...]
-"""All checks of one owner, by id."""
+"""All checks of one instance or node, sorted by check id."""
 
 
 class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
-    """An instance that checks count for."""
+    """The declared health and checks of an instance that is subject to at least one check."""
 
     declared: Health
     why: str
     checks: States
-    """Its own; those of its node stand there."""
+    """The instance's own checks. Node checks are stored in ``CheckTable.nodes``."""
     node: NodeName = ""
-    """The node that it is on; the table fills it in."""
+    """The node that the instance runs on. ``CheckTable.put`` sets this field."""
 
 
 class CheckTable:
-    """All checks, by owner.
+    """All health checks, grouped by the instance or node that owns them.
 
-    Values are immutable, and a table is never changed by a reader: a shallow copy is a snapshot.
+    The values are immutable and reads never modify the table, so a shallow copy is a consistent
+    snapshot.
 
-    Invariants: ``instances`` has exactly the instances with a check of their own or of their node;
-    an owner in ``nodes`` has one check at least; ``revisions`` names only services that have an
-    instance; ``count`` is that of all checks.
+    Invariants:
+
+    - ``instances`` contains exactly the instances that have a check or whose node has a check.
+    - Every node in ``nodes`` has at least one check.
+    - ``revisions`` contains only services that have instances.
+    - ``count`` is the total number of checks.
     """
 
     __slots__ = (
@@ -50,21 +54,22 @@ class CheckTable:
         self.instances: dict[InstanceKey, CheckedInstance] = {}
         self.nodes: dict[NodeName, States] = {}
         self.revision: Revision = 0
-        """Of the latest change of any check, one that is gone included."""
+        """The revision of the latest change to any check, including removals."""
         self.revisions: dict[ServiceName, Revision] = {}
-        """Of the latest change of a check, or of a node, that counts for the service."""
+        """For each service, the revision of the latest change to its checks or nodes."""
         self.count = 0
         self.changed: dict[InstanceKey | NodeName, None] | None = None
-        """Whose checks have changed, once somebody asks for that by putting a dict here."""
+        """The owners whose checks have changed. Assign a dict to enable this tracking."""
         self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
-        """The instances on a node that have a check with an id.  An index, and no state."""
+        """A derived index from (node, check id) to the instances that have such a check."""
         self._reported: dict[CheckKey, bool] = {}
         self._reported_at: Revision = 0
 
     def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:
-        """Of which checks the entry of that revision, the latest one, spoke; no part of the state.
+        """Return the checks that were reported or redefined by the entry at ``revision``.
 
-        True stands for one that was there, and was given again.
+        The value is True for an existing check that was defined again, and False for a report. Only
+        the latest entry is tracked, and the data is not part of the replicated state.
         """
         if self._reported_at != revision:
             self._reported, self._reported_at = {}, revision
@@ -75,20 +80,20 @@ class CheckTable:
         return self.revisions.get(service, 0)
 
     def own(self, key: InstanceKey) -> States:
-        """Tell the checks of an instance itself."""
+        """Return an instance's own checks, excluding those of its node."""
         held = self.instances.get(key)
         return () if held is None else held.checks
 
     def of_node(self, node: NodeName) -> States:
-        """Tell the checks that count for all instances on a node."""
+        """Return a node's checks, which apply to all instances on the node."""
         return self.nodes.get(node, ())
 
     def find(self, key: InstanceKey, node: NodeName, check_id: str) -> CheckState | None:
-        """Look a check up, of a node if one is named, or else of an instance."""
+        """Find a check of the given node, or of the given instance if ``node`` is empty."""
         return find_state(self.nodes.get(node, ()) if node else self.own(key), check_id)
 
     def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
-        """The instances on a node that have a check with this id: one, as a rule."""
+        """Return the instances on a node that have a check with this id. There is usually one."""
         return self._owners.get((node, check_id), {})
 
     def overlaid(self) -> "CheckTable":
@@ -101,13 +106,13 @@ class CheckTable:
     def declare(
         self, key: InstanceKey, node: NodeName, health: Health, why: str
     ) -> tuple[Health, str]:
-        """Take what an instance on a node declares; tell how it is with all its checks."""
+        """Store an instance's declared health, and return its effective health and reason."""
         if key not in self.instances and node not in self.nodes:
             return health, why
         return self.put(key, node, CheckedInstance(health, why, self.own(key)))
 
     def put(self, key: InstanceKey, node: NodeName, checked: CheckedInstance) -> tuple[Health, str]:
-        """Take what an instance declares, and its own checks; tell how it is with all of them."""
+        """Store an instance's declared health and checks, and return its effective health."""
         of_node = self.nodes.get(node, ()) if node else ()
         if not checked.checks and not of_node:
             self.store(key, None)
@@ -116,7 +121,7 @@ class CheckTable:
         return worst(checked.declared, checked.why, (*checked.checks, *of_node))
 
     def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
-        """Replace what is kept of an instance, or forget it."""
+        """Replace an instance's entry, or remove it if ``checked`` is None."""
         if self.changed is not None and self.own(key) != (checked.checks if checked else ()):
             self.changed[key] = None
         before = self.instances.get(key)
@@ -135,7 +140,7 @@ class CheckTable:
             del self.instances[key]
 
     def put_of_node(self, node: NodeName, states: States) -> None:
-        """Give a node these checks; then call ``declare`` for each instance on it."""
+        """Replace a node's checks. The caller must then update each instance on the node."""
         if self.changed is not None:
             self.changed[node] = None
         self.count += len(states) - len(self.of_node(node))

@@ -8,10 +8,11 @@ import msgspec
 from waypost.model import Revision
 
 EVENTS_MAX: Final = 256
+"""The number of events to retain. It matches the size of Consul's event buffer."""
 
 
 class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One event."""
+    """An event that a user broadcast through the registry."""
 
     id: str
     name: str
@@ -24,7 +25,7 @@ class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class EventLog:
-    """The latest events, the oldest first, and how many there ever were."""
+    """The most recent events, oldest first, and the total number of events ever fired."""
 
     __slots__ = ("count", "latest")
 

@@ -22,13 +22,15 @@ from waypost._protocol.identities import OPERATOR, Identity
 from waypost.errors import Denied
 from waypost.model import Revision
 
-_OF_NODES: Final = frozenset((Suspect, Expire, Sweep, ReapCheck, ReportCheck, ExpireCredentials))
-"""Commands that nodes give of their own accord, and so for nobody."""
-_OF_ADMINS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))
+_INTERNAL_COMMANDS: Final = frozenset(
+    (Suspect, Expire, Sweep, ReapCheck, ReportCheck, ExpireCredentials)
+)
+"""The commands that nodes issue internally, without an identity."""
+_ADMIN_COMMANDS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))
 
 
 class IdentityTable:
-    """All identities, by their names and by their proofs."""
+    """All identities, indexed by name and by token hash."""
 
     __slots__ = ("by_name", "by_token_hash", "has_admin", "is_enforced", "next_end_ms", "revision")
 
@@ -37,14 +39,14 @@ class IdentityTable:
         self.by_token_hash: dict[bytes, str] = {}
         self.is_enforced = False
         self.revision: Revision = 0
-        """Of the latest change; 0 if there never was an identity."""
+        """The revision of the latest change, or 0 if no identity has ever existed."""
         self.has_admin = False
-        """Whether an admin has a token that does not end."""
+        """Whether at least one admin has a token that never expires."""
         self.next_end_ms = 0
-        """Cluster time at which the next proof ends; 0 if none does."""
+        """The cluster time at which the next credential expires, or 0 if none will expire."""
 
     def put(self, identity: Identity) -> None:
-        """Add an identity, or replace the one of its name."""
+        """Add an identity, replacing any identity with the same name."""
         self.drop(identity.name)
         self.by_name[identity.name] = identity
         for credential in identity.credentials:
@@ -56,7 +58,7 @@ class IdentityTable:
             del self.by_token_hash[credential.sha256]
 
     def recount(self) -> None:
-        """Find out again what follows from the identities."""
+        """Recompute ``has_admin`` and ``next_end_ms``."""
         self.has_admin = any(map(is_lasting_admin, self.by_name.values()))
         ends = (
             credential.until_ms for each in self.by_name.values() for credential in each.credentials
@@ -64,27 +66,28 @@ class IdentityTable:
         self.next_end_ms = min(filter(None, ends), default=0)
 
     def change_of(self, acts_for: ActFor) -> Refused | None:
-        """Refuse a write if the identity that it is for has changed since; None if it has not."""
+        """Return a refusal if the write's identity has changed since it was authorized."""
         name = acts_for.name
-        if name == OPERATOR:  # the node that wrote this knows its own operator
+        if name == OPERATOR:  # The proposing node has already authenticated its operator.
             return None
         identity = self.by_name.get(name)
         if identity is not None and identity.generation == acts_for.generation:
             return None
         return Refused(
-            IDENTITY_CHANGED, f"{name!r} was revoked or changed while this was under way"
+            IDENTITY_CHANGED,
+            f"The identity {name!r} was revoked or changed while the request was in progress.",
         )
 
     def refusal(self, part: list[Command], *, is_mixed: bool) -> Refused | None:
-        """Say why a write that is for nobody may not take effect; None if it may."""
+        """Return a refusal if these commands are not allowed without an identity."""
         kinds = set(map(type, part))
         if self.is_enforced:
-            is_allowed = kinds <= _OF_NODES
+            is_allowed = kinds <= _INTERNAL_COMMANDS
         else:
-            is_allowed = not ((self.has_admin or is_mixed) and kinds & _OF_ADMINS)
+            is_allowed = not ((self.has_admin or is_mixed) and kinds & _ADMIN_COMMANDS)
         if is_allowed:
             return None
-        return Refused(Denied.code, "the registry is secured, and this says not for whom it is")
+        return Refused(Denied.code, "The registry is secured, but the write has no identity.")
 
 
 def is_lasting_admin(identity: Identity) -> bool:

@@ -1,18 +1,21 @@
-"""Keys and their values, in the order of their bytes, and what was removed under each prefix.
+"""The sorted key-value table, with tombstones for deleted keys.
 
-Two kinds of revision are told.  A key has its own.  A prefix has that of the latest change under
-it: of the keys that are there, and of those that were removed, of which a grave is kept.  Where no
-key is there, it is the revision of the latest change of any key, as in Consul: clients that ask for
-several prefixes in turn do not sleep on an empty one while another changes.  It never goes back:
+Each key has its own revision. The revision of a prefix is that of the latest change under it,
+including deletions, which are recorded as tombstones (*graves* in the code). As in Consul, a prefix
+without keys has the revision of the latest change to any key. A client that polls several prefixes
+in turn therefore does not block on an empty prefix while another one changes. The revision of a
+prefix never decreases:
 
-- a prefix that is removed whole gets one grave, and those under it are dropped;
-- the graves are bounded: for those that are forgotten, ``forgotten`` holds for every prefix.
+- Deleting a whole prefix creates one tombstone, which replaces all tombstones under it.
+- The number of tombstones is bounded. When old tombstones are dropped, ``forgotten`` becomes a
+  lower bound for the revision of every prefix.
 
-Keys stand in pieces, each a sorted list: a change costs a search and a move within one piece.
-Python orders text by code point, which is the order of its bytes in UTF-8 (Unicode 15, 3.9, D92).
+Pairs are stored in sorted chunks, so a change costs a binary search and a move within one chunk.
+Python sorts strings by code point, which equals UTF-8 byte order (Unicode 15, section 3.9, D92).
+The chunk boundaries are not part of the replicated state.
 
-Invariants: no piece is empty; ``size`` counts all pairs; ``_held`` lists exactly the keys with a
-holder.  How the keys are cut into pieces is not part of the state.
+Invariants: no chunk is empty, ``size`` covers all pairs, and ``_held`` contains exactly the locked
+keys.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -26,31 +29,36 @@ import msgspec
 from waypost.model import Revision
 
 VALUE_BYTES_MAX: Final = 512 * 1024
+"""The maximum size of a value. It matches Consul's default limit."""
 KEY_BYTES_MAX: Final = 4_096
+"""The maximum size of a key. It allows deep paths but keeps keys cheap to compare and list."""
 PAIR_BYTES: Final = 256
-"""What a pair takes beside its key and its value."""
+"""The approximate memory overhead of a pair, in addition to its key and value."""
 GRAVES_MAX: Final = 4_096
+"""The maximum number of tombstones. It bounds the scan that computes the revision of a prefix."""
 _FORGOTTEN_SHARE: Final = 64
+"""The oldest 1/64 of the tombstones are dropped together, which amortizes the cost of the scan."""
 _CHUNK_MAX: Final = 1_024
+"""A chunk is split when it exceeds this many pairs, so that inserts and copies stay cheap."""
 
 _key_of = attrgetter("key")
 
 
 class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One key and all that is known of it."""
+    """A key with its value, lock state and revisions."""
 
     key: str
     value: bytes
     flags: int
     lock_index: int
-    """How often it was acquired: a fencing token."""
+    """The number of times that the lock was acquired. It can serve as a fencing token."""
     holder: str
     created: Revision
     revision: Revision
 
 
 class KeyTable:
-    """All pairs."""
+    """All key-value pairs, sorted by key."""
 
     __slots__ = (
         "_by_key",
@@ -67,19 +75,19 @@ class KeyTable:
 
     def __init__(self) -> None:
         self.revision: Revision = 0
-        """Of the latest change of any key, one that is gone included."""
+        """The revision of the latest change to any key, including deletions."""
         self.forgotten: Revision = 0
-        """Of the latest removal whose grave is forgotten."""
+        """The revision of the latest deletion whose tombstone was dropped."""
         self.size = 0
-        """Bytes, of keys, values and what each pair takes beside."""
+        """The total size in bytes of all keys and values, plus the overhead per pair."""
         self.is_read = False
-        """Somebody still reads the pieces that there are: they are replaced, not changed."""
+        """True while a snapshot is reading the chunks, which must then be copied on write."""
         self._by_key: dict[str, Pair] = {}
         self._starts: list[str] = []
         self._chunks: list[list[Pair]] = []
         self._held: dict[str, dict[str, None]] = {}
         self._graves: dict[str, Revision] = {}
-        """Of keys and of prefixes, the one that was removed longest ago first."""
+        """The tombstones of deleted keys and prefixes, oldest first."""
         self._grave_keys: list[str] = []
 
     def __len__(self) -> int:
@@ -89,7 +97,10 @@ class KeyTable:
         return self._by_key.get(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:
-        """Go through the pairs whose keys begin with ``prefix``, by key; nothing may change it."""
+        """Yield the pairs whose keys start with ``prefix``, in key order.
+
+        The table must not be modified during the iteration.
+        """
         number = max(0, bisect_right(self._starts, prefix) - 1)
         chunks = self._chunks
         if number == len(chunks):
@@ -103,22 +114,22 @@ class KeyTable:
             number, at = number + 1, 0
 
     def held_by(self, holder: str) -> list[str]:
-        """List the keys of a holder, in order."""
+        """Return the sorted keys that a lock session holds."""
         return sorted(self._held.get(holder, ()))
 
     def revision_under(self, prefix: str) -> Revision:
-        """Tell the revision of a prefix."""
+        """Return the revision of the latest change under a prefix."""
         latest = max((pair.revision for pair in self.under(prefix)), default=0) if prefix else 0
         if not latest:
             return self.revision
         return max(latest, self._buried_under(prefix), self.forgotten)
 
     def has_changed_under(self, prefix: str, revision: Revision) -> bool:
-        """Whether anything under a prefix may have changed after a revision."""
+        """Return True if any key under a prefix may have changed after the given revision."""
         return self.revision > revision and self.revision_under(prefix) > revision
 
     def nearest(self, prefix: str) -> str:
-        """Tell the longest beginning of a prefix that any key has."""
+        """Return the longest leading part of ``prefix`` that is a prefix of an existing key."""
         number = max(0, bisect_right(self._starts, prefix) - 1)
         beside = [pair for chunk in self._chunks[number : number + 2] for pair in chunk[:1]]
         if number < len(self._chunks):
@@ -136,10 +147,10 @@ class KeyTable:
             latest = max(latest, self._graves[key])
         return latest
 
-    # Changing
+    # Modification
 
     def put(self, pair: Pair) -> None:
-        """Add a pair, or replace the one with its key."""
+        """Add a pair, replacing any pair with the same key."""
         self.revision = pair.revision
         key = pair.key
         self.size += _size(pair)
@@ -166,14 +177,14 @@ class KeyTable:
             self._starts.insert(number + 1, chunk[half].key)
 
     def drop(self, key: str, revision: Revision) -> None:
-        """Remove a key, if it is there."""
+        """Delete a key if it exists."""
         if self.find(key) is not None:
             self._take_out(key)
             self.revision = revision
             self._bury(key, revision)
 
     def drop_under(self, prefix: str, revision: Revision) -> list[str]:
-        """Remove all keys that begin with ``prefix``; tell which."""
+        """Delete all keys that start with ``prefix``, and return them."""
         gone = self._cut_out(prefix)
         if not gone:
             return []
@@ -191,7 +202,7 @@ class KeyTable:
         return [pair.key for pair in gone]
 
     def _cut_out(self, prefix: str) -> list[Pair]:
-        """Take all pairs out whose keys begin with ``prefix``, piece by piece."""
+        """Remove and return all pairs whose keys start with ``prefix``."""
         chunks, starts = self._chunks, self._starts
         gone: list[Pair] = []
         number = max(0, bisect_right(starts, prefix) - 1)
@@ -221,7 +232,7 @@ class KeyTable:
             del self._chunks[number], self._starts[number]
 
     def _own(self, number: int) -> list[Pair]:
-        """The piece, as one that may be changed."""
+        """Return a chunk for modification, copying it first if a snapshot is in progress."""
         if self.is_read:
             self._chunks[number] = self._chunks[number].copy()
         return self._chunks[number]
@@ -244,31 +255,31 @@ class KeyTable:
                 self.forgotten = self._graves.pop(oldest)
                 del self._grave_keys[bisect_left(self._grave_keys, oldest)]
 
-    # Keeping a revision of it: see ``snapshot_format``
+    # Snapshot support (see ``snapshot_format``)
 
     def chunks(self) -> list[list[Pair]]:
-        """The pieces as they are now: good as long as ``is_read`` is set."""
+        """Return the current chunks. They stay unmodified as long as ``is_read`` is set."""
         return self._chunks.copy()
 
     def graves(self) -> list[tuple[str, Revision]]:
-        """The graves as they are now."""
+        """Return a copy of the tombstones, oldest first."""
         return list(self._graves.items())
 
     def restore_graves(self, graves: list[tuple[str, Revision]]) -> None:
-        """Put back graves that a snapshot holds, in order."""
+        """Restore tombstones from a snapshot, preserving their order."""
         self._graves.update(graves)
         for key, _ in graves:
             insort(self._grave_keys, key)
 
     def restore_pair(self, pair: Pair) -> None:
-        """Put back a pair that a snapshot holds."""
+        """Restore a pair from a snapshot without changing the table's revision."""
         latest = self.revision
         self.put(pair)
         self.revision = latest
 
 
 def _shared(one: str, other: str) -> str:
-    """What both begin with."""
+    """Return the longest common prefix of two strings."""
     size = 0
     while one[size : size + 1] == other[size : size + 1] != "":
         size += 1

@@ -9,21 +9,22 @@ from waypost._protocol.health_checks import NodeName
 from waypost.model import Revision
 
 ALIVE: Final = "serfHealth"
-"""The check that every node has in Consul; it fails with the node alone, so it is none here."""
+"""The liveness check that Consul gives every node. Waypost treats it as always passing."""
 _DELAYS_RETAINED_MIN: Final = 64
+"""The table size at which expired lock delays are first pruned. Smaller tables are not worth it."""
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Somebody who may hold keys."""
+    """A Consul-style session that can hold locks on keys."""
 
     id: str
     name: str
     node: str
-    """The machine or agent that it is on, as its client says."""
+    """The machine or agent that the client declared for this lock session."""
     ttl_ms: int
-    """0 for one that lives until it is closed; see ``LEASE_TTLS``."""
+    """The TTL, or 0 if the lock session lasts until it is closed. See ``LEASE_TTLS``."""
     behavior: Literal["release", "delete"]
-    """What becomes of its keys when it ends."""
+    """Whether the held keys are released or deleted when the lock session ends."""
     lock_delay_ms: int
     node_checks: tuple[str, ...]
     service_checks: tuple[str, ...]
@@ -31,19 +32,19 @@ class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LockSessionTable:
-    """All open lock sessions by id, in the order in which they were opened.
+    """All open lock sessions by id, in creation order.
 
-    Invariant: ``dependent`` lists exactly those that depend on a check.
+    Invariant: ``dependent`` contains exactly the lock sessions that depend on a check.
     """
 
     __slots__ = ("_by_id", "_delays", "_delays_retained", "dependent", "revision")
 
     def __init__(self) -> None:
         self.revision: Revision = 0
-        """Of the latest that was opened or closed."""
+        """The revision at which a lock session was last opened or closed."""
         self._by_id: dict[str, LockSession] = {}
         self.dependent: dict[NodeName, dict[str, None]] = {}
-        """By node, those that some check keeps alive."""
+        """The ids of the lock sessions that depend on a check, grouped by node."""
         self._delays: dict[str, int] = {}
         self._delays_retained = _DELAYS_RETAINED_MIN
 
@@ -70,27 +71,27 @@ class LockSessionTable:
                 del self.dependent[lock_session.node]
 
     def hold_back(self, key: str, until_ms: int, now_ms: int) -> None:
-        """Let nobody acquire a key until then."""
-        self._delays.pop(key, None)  # one that is over may be here still, and not after a restart
+        """Prevent a key from being acquired until ``until_ms``."""
+        self._delays.pop(key, None)  # Snapshots omit expired delays, so ignore their position.
         self._delays[key] = until_ms
         if len(self._delays) > self._delays_retained:
             self._delays = dict(self.delays(now_ms))
             self._delays_retained = max(_DELAYS_RETAINED_MIN, 2 * len(self._delays))
 
     def is_held_back(self, key: str, now_ms: int) -> bool:
-        """Whether nobody may acquire a key yet."""
+        """Return True if the key's lock delay is still in effect."""
         return self._delays.get(key, 0) > now_ms
 
     def delays(self, now_ms: int) -> list[tuple[str, int]]:
-        """Tell which keys are held back, and until when."""
+        """Return the active lock delays as (key, end time) pairs."""
         return [(key, until) for key, until in self._delays.items() if until > now_ms]
 
     def restore_delays(self, delays: list[tuple[str, int]]) -> None:
-        """Put back what a snapshot holds."""
+        """Restore lock delays from a snapshot."""
         self._delays.update(delays)
 
 
 def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
-    """Tell the checks, of its node or of what runs there, without which a lock session ends."""
+    """Return the ids of the node and service checks whose failure ends a lock session."""
     checks = (*lock_session.node_checks, *lock_session.service_checks)
     return [each for each in checks if each != ALIVE]

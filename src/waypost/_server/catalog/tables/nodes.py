@@ -8,9 +8,9 @@ from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
 
 
 class NodeTable:
-    """All nodes that are known.
+    """The registered nodes, and an index of the instances on each node.
 
-    Invariant: ``on`` lists exactly the instances that name a node, and no node without any.
+    Invariant: ``_on`` contains exactly the instances that name a node, and has no empty entries.
     """
 
     __slots__ = ("_capitalised", "_on", "entries", "revision")
@@ -18,37 +18,37 @@ class NodeTable:
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
         self.revision: Revision = 0
-        """Of the latest change of any entry, one that is gone included."""
+        """The revision of the latest change to any node entry, including removals."""
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
         self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
-        """The nodes with capitals in their names, by those names in lower case."""
+        """An index from lowercase names to the node names that contain uppercase letters."""
 
     def on(self, name: NodeName) -> list[InstanceKey]:
-        """List the instances on a node, by service and id."""
+        """Return the instances on a node, sorted by service and instance id."""
         return sorted(self.each_on(name))
 
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
-        """Go through the instances on a node, in no order."""
+        """Yield the instances on a node in no particular order."""
         for instance_id, services in self._on.get(name, {}).items():
             for service in services:
                 yield service, instance_id
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
-        """List the instances on a node that have an id: one, unless several services use it."""
+        """Return the instances on a node with the given id. Services may share an id."""
         services = self._on.get(name, {}).get(instance_id, ())
         return [(service, instance_id) for service in services]
 
     def has_any(self, name: NodeName) -> bool:
-        """Whether an instance is on a node."""
+        """Return True if the node has at least one instance."""
         return name in self._on
 
     def spellings(self, folded: NodeName) -> list[NodeName]:
-        """The nodes with an entry or an instance that have this name in lower case, in order."""
+        """Return the sorted names of the known nodes whose lowercase name equals ``folded``."""
         names = (*self._capitalised.get(folded, ()), folded)
         return sorted(name for name in names if name in self.entries or name in self._on)
 
     def note_name(self, name: NodeName) -> None:
-        """A node may have appeared or gone."""
+        """Update the case-insensitive index after a node was added or removed."""
         folded = name.lower()
         if folded != name:
             self._capitalised.setdefault(folded, {})[name] = None
@@ -64,7 +64,7 @@ class NodeTable:
         return copy
 
     def moved(self, key: InstanceKey, before: NodeName, node: NodeName) -> None:
-        """An instance is on another node now; the empty name stands for none."""
+        """Move an instance from the node ``before`` to ``node`` in the index. "" means no node."""
         service, instance_id = key
         if before:
             left = self._on[before]

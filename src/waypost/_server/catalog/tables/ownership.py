@@ -7,11 +7,11 @@ from waypost._protocol.identities import Quota
 from waypost.errors import Rejected
 
 Thing = tuple[str, str]
-"""A service and the id of an instance, or a kind (key, session or lock session) and an id."""
+"""A resource key: (service, instance id), or (kind, id) for a key, session or lock session."""
 
 
 class Share(msgspec.Struct, array_like=True, gc=False):
-    """What one thing takes of a quota, or all things of one identity."""
+    """The quota usage of one resource, or the total usage of one identity."""
 
     owner: str
     instances: int = 0
@@ -25,16 +25,17 @@ class Share(msgspec.Struct, array_like=True, gc=False):
 
 
 class OwnerTable:
-    """The owner of everything that was written with a token."""
+    """The owner and quota usage of every resource that was written by an identity."""
 
     __slots__ = ("_things", "owned", "totals")
 
     def __init__(self) -> None:
         self.owned: dict[Thing, Share] = {}
-        """These shares are replaced and never changed, because a snapshot may be reading them."""
+        """The usage of each resource. Never mutate these values, as a snapshot may be reading them.
+        """
         self.totals: dict[str, Share] = {}
         self._things: dict[str, dict[Thing, None]] = {}
-        """What each identity owns, in the order of ``owned``."""
+        """The resources of each identity, in the same order as in ``owned``."""
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)
@@ -43,7 +44,7 @@ class OwnerTable:
         self.release(thing)
         total = self.totals[share.owner] = self.total_of(share.owner)
         total.add(share)
-        share.owner = total.owner  # one string for all of them
+        share.owner = total.owner  # Share one string object to save memory.
         self.owned[thing] = share
         self._things.setdefault(share.owner, {})[thing] = None
 
@@ -54,7 +55,7 @@ class OwnerTable:
             del self._things[share.owner][thing]
 
     def release_all(self, name: str) -> list[Thing]:
-        """Forget what an identity owns, and return it."""
+        """Remove all of an identity's resources from the table, and return their keys."""
         things = list(self._things.pop(name, ()))
         for thing in things:
             del self.owned[thing]
@@ -62,7 +63,7 @@ class OwnerTable:
         return things
 
     def excess(self, claims: dict[Thing, Share], quota: Quota) -> Refused | None:
-        """Refuse these shares of one identity if they would take it beyond a quota."""
+        """Return a refusal if the claims, which all have the same owner, would exceed the quota."""
         more = Share(next(iter(claims.values())).owner)
         for thing, share in claims.items():
             more.add(share)
@@ -78,7 +79,8 @@ class OwnerTable:
             if wants > 0 and has + wants > limit:
                 return Refused(
                     Rejected.code,
-                    f"{what}: {more.owner!r} has {has} and asks for {wants} more, but the limit is "
-                    f"{limit}: remove some, or start the nodes with --limit {what}=N",
+                    f"The identity {more.owner!r} has {has} {what} and requested {wants} more, "
+                    f"but the limit is {limit}. Remove some, or start the nodes with --limit "
+                    f"{what}=N.",
                 )
         return None

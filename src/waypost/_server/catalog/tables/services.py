@@ -1,4 +1,4 @@
-"""Services: the records of their instances, and those that wait for eviction."""
+"""The table of services, with their instance records and the orphans that await eviction."""
 
 from collections.abc import Iterator, Mapping, ValuesView
 from typing import Any
@@ -14,11 +14,14 @@ from waypost.model import ChangeKind, InstanceId, InstanceKey, Record, Revision,
 
 
 class ServiceEntry(Mapping[InstanceId, Record]):
-    """What the catalog holds under one name.  It decodes a record each time that one is read.
+    """The records of one service by instance id. A record is decoded each time it is read.
 
-    Invariants: ``orphans`` are exactly the records for which ``is_orphan`` holds, the one that has
-    waited longest first; ``rows`` is never empty between two entries of the log.  Both orders are
-    part of the state: a snapshot keeps them.
+    The order of ``rows`` and of ``orphans`` is part of the state, and snapshots preserve it.
+
+    Invariants:
+
+    - ``orphans`` contains exactly the records for which ``is_orphan`` is true, oldest first.
+    - ``rows`` is never empty between log entries.
     """
 
     __slots__ = ("bucket", "name", "orphans", "revision", "rows")
@@ -27,10 +30,10 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         self.name = name
         self.rows: dict[InstanceId, Row] = {}
         self.revision: Revision = 0
-        """Of the latest change of any of its instances, one that is gone included."""
+        """The revision of the latest change to any of the instances, including removals."""
         self.orphans: dict[InstanceId, bool] = {}
         self.bucket: Bucket | None = None
-        """How many instances it may still lose to eviction."""
+        """The service's remaining eviction budget. None means a full budget."""
 
     def __getitem__(self, instance_id: InstanceId) -> Record:
         return unpack(self.rows[instance_id])
@@ -49,11 +52,11 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         return default if row is None else unpack(row)
 
     def values(self) -> ValuesView[Record]:
-        """Decode all records once, however often the caller goes through them."""
+        """Decode all records once, so that the result can be iterated repeatedly."""
         return dict(enumerate(map(unpack, self.rows.values()))).values()
 
     def copy(self) -> "ServiceEntry":
-        """Copy it: its rows and its bucket are immutable."""
+        """Return a copy. The rows and the bucket are immutable, so they can be shared."""
         copy = ServiceEntry(self.name)
         copy.rows, copy.revision = self.rows.copy(), self.revision
         copy.orphans, copy.bucket = self.orphans.copy(), self.bucket
@@ -66,10 +69,12 @@ class ServiceEntry(Mapping[InstanceId, Record]):
 
 
 class ServiceTable:
-    """All services that have an instance.
+    """All services that have at least one instance.
 
-    Invariants: ``instance_count`` and ``orphan_count`` count the instances and orphans of all
-    services; ``orphaned`` has exactly the services with orphans.
+    Invariants:
+
+    - ``instance_count`` and ``orphan_count`` are the totals over all services.
+    - ``orphaned`` contains exactly the services that have orphans.
     """
 
     __slots__ = (
@@ -90,11 +95,11 @@ class ServiceTable:
         self.instance_count = sum(map(len, by_name.values()))
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         self.changes = EntryChanges().changes
-        """What the entry of the log that is being applied has changed so far."""
+        """The changes made so far by the log entry being applied."""
         self.changed: dict[ServiceName, None] = {}
-        """The services of these changes."""
+        """The services affected by ``changes``."""
         self.author = Author()
-        """Whose write is being applied."""
+        """The author of the write being applied."""
 
     def overlaid(self) -> "ServiceTable":
         copy = ServiceTable()
@@ -106,11 +111,11 @@ class ServiceTable:
         return len(self.by_name)
 
     def record(self, key: InstanceKey) -> Record:
-        """Look up an instance that is there."""
+        """Return the record of an instance, which must exist."""
         return unpack(self.by_name[key[0]].rows[key[1]])
 
     def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
-        """Add a record to a service, which may be new, or replace the one ``before``."""
+        """Add a record, or replace the record ``before``. A new service is added to the table."""
         if service.revision != record.revision:
             self._begin_change(service, record.revision)
         instance_id = record.instance.id
@@ -128,7 +133,7 @@ class ServiceTable:
         self.changes.append((service.name, kind, self.author, row))
 
     def remove(self, service: ServiceEntry, last: Record) -> None:
-        """Remove an instance; ``last`` is its record with the reason why it went."""
+        """Remove an instance. ``last`` is its final record, with the reason for removal."""
         self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
         if is_orphan(last):
@@ -139,20 +144,20 @@ class ServiceTable:
         self.changes.append((service.name, "down", self.author, pack(last)))
 
     def take_evictions(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
-        """Tell how many of the ``wanted`` evictions may happen now, and take them into account."""
+        """Consume eviction budget, and return how many of the ``wanted`` evictions are allowed."""
         self.keep(service)
         granted, service.bucket = take_budget(service.bucket, len(service.rows), wanted, now_ms)
         return granted
 
     def _begin_change(self, service: ServiceEntry, revision: Revision) -> None:
-        """Do what is due before an entry changes a service for the first time."""
+        """Prepare a service for modification by the current log entry."""
         if self.captures:
             self.keep(service)
         service.revision = revision
         self.changed[service.name] = None
 
     def keep(self, service: ServiceEntry) -> None:
-        """A service is about to change: let whoever reads a capture have it as it was."""
+        """Save a copy of a service for all active captures. Call this before modifying it."""
         for capture in self.captures:
             capture.keep(service.name)
 
@@ -169,21 +174,21 @@ class ServiceTable:
 
 
 def is_orphan(record: Record) -> bool:
-    """Whether its session is over and only the eviction guard keeps it.
+    """Return True if the record's session has expired but its eviction was rate-limited.
 
-    Only a session makes a suspect, so one without a session has lost it.
+    Only an instance with a session can become suspect, so a suspect without a session has lost it.
     """
     return record.suspect and not record.session
 
 
 def key_of(record: Record) -> InstanceKey:
-    """Which instance it is, over all of its incarnations."""
+    """Return the (service, id) key that identifies an instance across its incarnations."""
     return record.instance.service, record.instance.id
 
 
 def unknown_service(name: ServiceName) -> Refused:
-    """Refuse what names a service without instances."""
+    """Build the refusal for a command that names a service without instances."""
     return Refused(
         UnknownService.code,
-        f"service: {name!r} has no instance: register one first, or check the name",
+        f"The service {name!r} has no instances. Check the name, or register an instance first.",
     )

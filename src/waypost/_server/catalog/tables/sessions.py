@@ -1,13 +1,13 @@
-"""Sessions: the client processes that keep instances registered.
+"""The table of client sessions, which keep instances registered.
 
-They are kept in shards, for two reasons that show at a million of them: a dict that doubles moves
-every entry at once, and a snapshot must list what it is about to write before it changes.  Either
-would be a pause of tens of milliseconds; in a shard it is a fraction of one.
+The table is sharded to avoid two pauses that become noticeable at a million sessions. A dict moves
+all of its entries when it grows, and a snapshot must copy the list of sessions before that list
+changes. Either takes tens of milliseconds for the whole table, but less than a millisecond for one
+shard.
 
-The shard comes from a checksum of the id, never from ``hash``, which differs between processes.
-
-In the same shards stands which node answers for which session: when a node is lost, its sessions
-are found at a cost that grows with their number and not with that of all.
+The shard is chosen by a checksum of the session id, because ``hash`` differs between processes. An
+index by node uses the same shards, so the sessions of a failed node can be found without scanning
+all sessions.
 """
 
 from collections.abc import Iterator
@@ -22,38 +22,42 @@ from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
 SHARDS = 256
+"""The number of shards. With a million sessions, each shard has about 4,000."""
 HELD_ROOM_MIN = 64
+"""The minimum length at which ``Session.held`` is pruned, so that small sessions rarely need it."""
 _SHARED_MAX = 1_024
+"""The maximum number of interned values. Clients choose the values, so the cache must be bounded.
+"""
 
 
 class Session(Struct, frozen=True, gc=False):
-    """One client process, and the node that answers for its liveness."""
+    """The session of one client process, and the node that tracks its liveness."""
 
     id: SessionId
     node: str
     attachment: Attachment
-    """Which of its connections is current; what names an older one has no effect."""
+    """Identifies the current connection. Commands that name an older attachment are ignored."""
     ttl_ms: int
     grace_ms: int
     held: list[str]
-    """Service and id, in turn, of all that it ever took, and so of all that it holds.
+    """A flat list of the service and id of each instance that the session has registered.
 
-    What it has lost since is still listed, until the list outgrows ``held_room`` and is pruned:
-    whoever reads it asks the record.  A removal then costs nothing here, and a session with one
-    instance, the usual one, costs 88 bytes instead of a dict's 290.
+    Instances that the session no longer holds stay listed until the list outgrows ``held_room`` and
+    is pruned, so readers must check each record. This makes removals free, and the typical session
+    with one instance needs 88 bytes instead of 290 for a dict.
     """
     held_room: int
 
 
 class _SharedValues(dict[str | int, Any]):
-    """One object for a name or a number that many sessions have."""
+    """Interns the node names and durations that many sessions have in common."""
 
     def __missing__(self, value: str | int) -> Any:
         return self.setdefault(value, value) if len(self) < _SHARED_MAX else value
 
 
 class SessionTable:
-    """All open sessions by id, in shards."""
+    """All open sessions, sharded by id."""
 
     __slots__ = ("_by_node", "_count", "captures", "shards", "shared")
 
@@ -75,7 +79,7 @@ class SessionTable:
         return self.shards[crc32(session_id.encode()) % SHARDS].get(session_id)
 
     def put(self, session: Session) -> None:
-        """Add a session, or replace the one with its id."""
+        """Add a session, replacing any session with the same id."""
         number = self._shard_to_change(session.id)
         shard = self.shards[number]
         before = shard.get(session.id)
@@ -100,7 +104,7 @@ class SessionTable:
     def hold(
         self, session: Session, name: ServiceName, instance_id: InstanceId, services: ServiceTable
     ) -> None:
-        """Let a session hold an instance, which is registered with it."""
+        """Record that an instance is registered with a session."""
         session.held.extend((name, instance_id))
         if len(session.held) > session.held_room:
             held = [name for key in _held_rows(session, services) for name in key]
@@ -109,13 +113,13 @@ class SessionTable:
 
     @property
     def nodes(self) -> list[str]:
-        """The nodes that answer for sessions, or did."""
+        """The nodes that currently have sessions or had them in the past."""
         return list(self._by_node)
 
     def of_node(self, node: str) -> Iterator[Session]:
-        """Go through the sessions for which a node answers.
+        """Yield the sessions that are attached to a node.
 
-        A shard is listed when it is reached: sessions may come and go on the way.
+        Each shard is copied when it is reached, so the table may change during the iteration.
         """
         for number, of_node in enumerate(self._by_node.get(node, ())):
             shard = self.shards[number]
@@ -129,18 +133,21 @@ class SessionTable:
 
 
 def shard_of(session_id: SessionId) -> int:
-    """Tell the number of the shard in which a session with this id is kept."""
+    """Return the number of the shard that stores the given session id."""
     return crc32(session_id.encode()) % SHARDS
 
 
 def held_by(session: Session, services: ServiceTable) -> list[Record]:
-    """List what a session keeps alive, in no particular order."""
+    """Return the records that a session keeps alive, in no particular order."""
     records = map(unpack, _held_rows(session, services).values())
     return [record for record in records if record.session == session.id]
 
 
 def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Row]:
-    """The rows of what a session holds, and of what it held that has its id in another field."""
+    """Return the rows that a session holds, without decoding them.
+
+    The result may include false positives that contain the session id in another field.
+    """
     names, packed_id = iter(session.held), pack(session.id)
     found: dict[InstanceKey, Row] = {}
     for key in zip(names, names, strict=True):

@@ -11,10 +11,10 @@ from waypost.errors import Invalid, Rejected
 
 class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
-    """The name that the node must have; empty for any."""
+    """The name that the joining node must have, or "" to allow any name."""
     until_ms: int
     node_key: bytes = b""
-    """The key that has spent it.  That machine may ask again, in case the answer was lost."""
+    """The key of the node that used the invite. That node may retry if the response was lost."""
 
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -29,49 +29,57 @@ class _HasKey(Protocol):
 
 
 class Trust(msgspec.Struct, frozen=True, array_like=True):
-    """It is small and changes rarely, so each change makes a new one."""
+    """The cluster's trust state. It is small and rarely changes, so each change creates a copy."""
 
     fingerprint: str = ""
-    """Empty as long as the cluster has the secret that it was founded with, or none."""
+    """The fingerprint of the current secret.
+
+    Empty if the cluster has no secret or still uses the secret from its bootstrap.
+    """
     previous: str = ""
-    """The fingerprint before a rotation that is not finished yet."""
+    """The previous fingerprint while a secret rotation is in progress."""
     is_secured: bool = False
-    """Whether the registry is mixed while grants are not enforced."""
+    """Whether the mode is mixed rather than open when grants are not enforced."""
     is_reopened: bool = False
     invites: dict[bytes, Invite] = {}
     admitted: dict[bytes, AdmittedNode] = {}
     dismissed: dict[bytes, int] = {}
-    """The epoch in which each key was removed."""
+    """Maps the key of each removed node to the epoch in which it was removed."""
 
     def key_of(self, nid: int, members: Mapping[int, _HasKey]) -> bytes:
-        """The key that was agreed on for a node; empty if there is none yet."""
+        """Return the key hash that is recorded for a node, or b"" if there is none yet."""
         if nid in members and members[nid].key:
             return members[nid].key
         return next((key for key, node in self.admitted.items() if node.nid == nid), b"")
 
     def validate_peer(self, nid: int, key: bytes, members: Mapping[int, _HasKey]) -> None:
-        """Raise ``Invalid`` unless the owner of a key may speak as this node.
+        """Raise ``Invalid`` unless the key is allowed to act as the node ``nid``.
 
-        A node that nobody knows yet may: the handshake has proved that it has the secret.
+        An unknown node is accepted, because the handshake has proved that it has the secret.
         """
         if key in self.dismissed:
-            raise Invalid(f"key: it was removed in epoch {self.dismissed[key]}", field="removed")
+            raise Invalid(
+                f"The node was removed from the cluster in epoch {self.dismissed[key]}.",
+                field="removed",
+            )
         if self.key_of(nid, members) not in (b"", key):
             raise Invalid(
-                f"key: this peer has not the key of node {nid:08x}: empty its data directory to "
-                "let it join as a new node",
+                f"The peer's key does not match the key of node {nid:08x}. Empty the peer's data "
+                "directory so that it can join as a new node.",
                 field="key",
             )
 
     def refusal_of(self, command: AdmitNode, now_ms: int) -> Refused | None:
-        """Say why an invite does not admit a node; None if it does."""
+        """Return a refusal if the command's invite is not valid for the joining node."""
         invite = self.invites.get(command.invite)
         if invite is None or invite.until_ms <= now_ms:
-            why = "it is unknown here, or its time is over"
+            why = "is unknown or has expired"
         elif invite.node_key not in (b"", command.node_key):
-            why = "another machine has used it"
+            why = "was already used by another machine"
         elif invite.name not in ("", command.name):
-            why = f"it is for a node named {invite.name!r}"
+            why = f"is for a node named {invite.name!r}"
         else:
             return None
-        return Refused(Rejected.code, f"invite: {why}: 'waypost cluster invite' makes a new one")
+        return Refused(
+            Rejected.code, f"The invite {why}. Create a new one with 'waypost cluster invite'."
+        )
