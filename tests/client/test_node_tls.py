@@ -130,9 +130,9 @@ def that_the_registry_signed_for_another_purpose() -> x509.Certificate:
 @pytest.mark.parametrize(
     ("certificate", "why"),
     [
-        (of_another_registry, "it is of the registry"),
-        (that_names_the_registry_and_signs_itself, "has not signed"),
-        (that_the_registry_signed_for_another_purpose, "no certificate of a node"),
+        (of_another_registry, "belongs to the registry"),
+        (that_names_the_registry_and_signs_itself, "not signed by the registry"),
+        (that_the_registry_signed_for_another_purpose, "not a node certificate"),
     ],
 )
 async def test_forged_node_certificate_is_rejected(

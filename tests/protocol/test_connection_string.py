@@ -70,11 +70,11 @@ def test_printed_connection_string_omits_the_token() -> None:
 
 
 def test_a_missing_file_is_refused_with_what_belongs_there(tmp_path: Path) -> None:
-    with pytest.raises(Invalid, match="'waypost allow' printed"):
+    with pytest.raises(Invalid, match="printed by 'waypost allow'"):
         parse_connection_string(f"@{tmp_path / 'none'}")
 
 
 @pytest.mark.parametrize("cut", ["", FINGERPRINT[:-1], FINGERPRINT + "0", "x" * 32])
 def test_a_fingerprint_that_was_not_copied_whole_is_refused(cut: str) -> None:
-    with pytest.raises(Invalid, match="copy the whole line"):
+    with pytest.raises(Invalid, match="Copy the entire connection string"):
         parse_connection_string(f"{TOKEN}@a:1#{cut}")

@@ -33,7 +33,7 @@ def test_frames_come_out_as_they_went_in_whatever_the_chunks(
 def test_a_frame_over_the_limit_is_refused_before_its_body_arrives() -> None:
     reader = FrameReader(100)
 
-    with pytest.raises(ProtocolViolation, match="outside 5 to 100"):
+    with pytest.raises(ProtocolViolation, match="outside the range of 5 to 100"):
         reader.feed(encode_frame(1, 1, bytes(200))[:9])
 
 

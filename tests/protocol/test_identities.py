@@ -28,7 +28,7 @@ def test_a_token_that_was_cut_or_mistyped_is_noticed(seed: bytes, at: int, lette
     mistyped = token[:at] + letter + token[at + 1 :]
 
     for wrong in {token[:at], token + letter, mistyped} - {token}:
-        with pytest.raises(Unauthenticated, match="copy it again"):
+        with pytest.raises(Unauthenticated, match="Copy it again"):
             validate_token(wrong)
 
 

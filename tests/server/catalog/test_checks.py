@@ -276,7 +276,7 @@ def test_an_instance_has_a_bounded_number_of_checks(feed: Feed) -> None:
     for number in range(CHECKS_PER_OWNER_MAX):
         feed.one(put(Check(f"c-{number}", kind="manual")))
 
-    assert "at most 64" in feed.refused(put(Check("more", kind="manual"))).message
+    assert "(limit 64)" in feed.refused(put(Check("more", kind="manual"))).message
     feed.one(put(Check("c-0", kind="manual", notes="known ones may still change")))
 
 

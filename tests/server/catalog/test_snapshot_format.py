@@ -451,29 +451,29 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
     ("payloads", "message"),
     [
         ([], "empty"),
-        ([[1, []]], "head is missing"),
-        ([[2, "orders", 1, None, [], [RECORD]], HEAD], "head is missing"),
+        ([[1, []]], "header is missing"),
+        ([[2, "orders", 1, None, [], [RECORD]], HEAD], "header is missing"),
         ([HEAD, HEAD], "second"),
-        ([HEAD, [2, "orders", 1, None, [], []]], "its head says"),
+        ([HEAD, [2, "orders", 1, None, [], []]], "its header declares"),
         ([HEAD, [2, "orders", 1, None, [], [HELD]]], "session 's-1'"),
         ([HEAD, [2, "orders", 1, None, ["i-1"], [RECORD]]], "orphans"),
         ([HEAD, [2, "orders", 1, None, [], [ORPHAN]]], "not listed"),
-        ([HEAD, [2, "orders", 1, None, [], [[1, 2]]]], "cannot be read"),
-        ([HEAD, [7]], "cannot be read"),
-        ([CHECKED, [2, "orders", 1, None, [], [RECORD]]], "0 rows, and its head says 1"),
-        ([HEAD, [2, "orders", 1, None, [], [RECORD]], ROW], "1 rows, and its head says 0"),
+        ([HEAD, [2, "orders", 1, None, [], [[1, 2]]]], "cannot be decoded"),
+        ([HEAD, [7]], "cannot be decoded"),
+        ([CHECKED, [2, "orders", 1, None, [], [RECORD]]], "0 check and node rows, but its header declares 1"),
+        ([HEAD, [2, "orders", 1, None, [], [RECORD]], ROW], "1 check and node rows, but its header declares 0"),
         ([CHECKED, [2, "orders", 1, None, [], [RECORD]], LOST], "missing"),
         ([HEAD, [3, [["c-1", []]]]], "0 fields"),
         ([HEAD, [3, [["c-1", [1, 1]]]]], "2 fields"),
-        ([HEAD, [3, [["c-1", [1, 1, 1]]]]], "its head says"),
-        ([HEAD, "nonsense"], "cannot be read"),
+        ([HEAD, [3, [["c-1", [1, 1, 1]]]]], "its header declares"),
+        ([HEAD, "nonsense"], "cannot be decoded"),
         ([KEYED, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
         ([HEAD, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
-        ([KEYED, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "its keys and their rows are"),
+        ([KEYED, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "counts of keys and keyspace rows are"),
         ([KEYED, KEYSPACE, KEYSPACE], "second keyspace"),
-        ([KEYED, [17, []]], "before their keyspace"),
-        ([KEYED, [18, [], [], []]], "before their keyspace"),
-        ([KEYED, KEYSPACE, [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]], "holder 'h-1'"),
+        ([KEYED, [17, []]], "precedes the keyspace header"),
+        ([KEYED, [18, [], [], []]], "precedes the keyspace header"),
+        ([KEYED, KEYSPACE, [17, [["k", b"v", 7, 1, "h-1", 4, 6]]]], "missing lock session 'h-1'"),
     ],
 )
 def test_invalid_snapshot_with_a_valid_checksum_is_rejected(
@@ -485,7 +485,7 @@ def test_invalid_snapshot_with_a_valid_checksum_is_rejected(
 
 @pytest.mark.parametrize("head", [[0, "waypost catalog", 8, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
 def test_a_format_of_another_release_is_refused_by_name(head: list[object]) -> None:
-    with pytest.raises(CorruptData, match="use the release that wrote it"):
+    with pytest.raises(CorruptData, match="Use the release that wrote it"):
         load(framed(head))
 
 
@@ -494,7 +494,7 @@ def test_an_absurd_length_is_refused_before_it_is_waited_for() -> None:
         yield b"\xff\xff\xff\xff\x00\x00\x00\x00"
         raise AssertionError("it reads on")
 
-    with pytest.raises(CorruptData, match="claims"):
+    with pytest.raises(CorruptData, match="declares 4294967295 bytes"):
         load(endless())
 
 

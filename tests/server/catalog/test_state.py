@@ -255,7 +255,7 @@ def test_a_full_service_refuses_one_more_and_still_takes_refreshes() -> None:
     refusal = feed.refused(Register(instance("one-more")))
 
     assert refusal.code == "invalid"
-    assert "is not a valid service name" in refusal.message
+    assert refusal.message.startswith("The service 'orders' has reached the limit")
     assert "100000" in refusal.message
     assert feed.one(Register(instance("i-7", port=9))) > 0
 
@@ -806,9 +806,9 @@ def test_a_refusal_carries_the_code_of_an_error_and_says_what_to_do() -> None:
     for command in commands:
         refusal = feed.refused(command)
         assert refusal.code in ERRORS_BY_CODE
-        field, _, rest = refusal.message.partition(": ")
-        assert field in {"session", "incarnation", "service", "id"}
-        assert ": " in rest or ", or " in rest
+        problem, _, remedy = refusal.message.partition(". ")
+        assert any(field in problem for field in ("session", "incarnation", "service"))
+        assert remedy.endswith(".")
 
 
 def test_sharing_equal_values_preserves_their_types() -> None:

@@ -212,7 +212,7 @@ def test_exceeded_limit_is_reported_with_its_value() -> None:
 
     ((number, miss),) = done.missed
     assert (number, miss.kind) == (64, "full")
-    assert "at most 64" in miss.found
+    assert "(limit 64)" in miss.found
     assert feed.catalog.checks.count == 0
 
 

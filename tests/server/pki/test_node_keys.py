@@ -126,5 +126,5 @@ async def test_a_secret_that_was_not_copied_whole_is_told_from_a_wrong_one(tmp_p
     text = generate_cluster_secret()
 
     for cut in (text[:-1], text[:-8], text[:20] + "a" + text[20:], text[:-1] + "_"):
-        with pytest.raises(Invalid, match="not complete"):
+        with pytest.raises(Invalid, match="incomplete"):
             await keys_of(tmp_path, "a", cut)

@@ -91,7 +91,7 @@ def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Pat
     Path(files[1]).write_bytes(old_key)
     clock.now_s += 2
     assert shown(certificate.context(), "localhost", AUTHORITY_PEM) == before
-    assert "does not fit" in certificate.warnings()[0]
+    assert "does not match" in certificate.warnings()[0]
     Path(files[1]).write_bytes(new_key)
     clock.now_s += 2
     assert shown(certificate.context(), "localhost", AUTHORITY_PEM) != before
@@ -99,7 +99,7 @@ def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("days", "warning"), [(15.5, ""), (13.5, "ends in 13 days"), (-0.5, "has ended")]
+    ("days", "warning"), [(15.5, ""), (13.5, "expires in 13 days"), (-0.5, "has expired")]
 )
 def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
     tmp_path: Path, days: float, warning: str

@@ -89,7 +89,7 @@ async def test_check_allow_limits_a_registry_on_loopback_to_its_networks() -> No
     assert await reaches("::1", allow=allow)
     assert not await reaches("127.0.0.1", "127.0.0.1", allow=allow)
     assert not await reaches("192.168.0.1", allow=allow)
-    with pytest.raises(Invalid, match="not a network"):
+    with pytest.raises(Invalid, match="not a valid network"):
         AllowedAddresses(["10.0.0.0/33"])
 
 

@@ -24,7 +24,7 @@ async def test_an_older_client_stays_with_its_replica_and_a_newer_one_outlives_a
             (port,) = {int((await older.call_tool("look")).content[0].text) for _ in range(3)}
             there.kill(port)
             await until(lambda: len(there.records) == 1)
-            with pytest.raises(MCPError, match="its replica is gone"):
+            with pytest.raises(MCPError, match="Its replica is no longer available"):
                 await older.call_tool("look")
         async with Client(waypost.mcp.server("orders", balancer)) as newer:
             there.kill(there.serving[0])

@@ -119,11 +119,11 @@ async def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
         await world.start("b", **for_any)
         await world.until_they_vote("ab")
 
-        with pytest.raises(Rejected, match="another machine has used it"):
+        with pytest.raises(Rejected, match="already used by another machine"):
             await world.start("c", **for_any)
         with pytest.raises(Rejected, match="for a node named 'd'"):
             await world.start("c", **for_d)
-        with pytest.raises(Rejected, match="unknown here"):
+        with pytest.raises(Rejected, match="unknown or has expired"):
             await world.start(
                 "c", **for_d | {"invite": replace(for_d["invite"], token=generate_invite())}
             )
@@ -147,7 +147,7 @@ async def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> Non
             connection_string_for(world.up["c"]), wire.ClusterRequest("remove", "c")
         )
 
-        await until(lambda: "was removed in epoch 2" in removed.unready_reason)
+        await until(lambda: "was removed from the cluster in epoch 2" in removed.unready_reason)
         await world.register("a", "after")
         assert not await is_welcome(world, removed.keys)
         assert set(removed.catalog.service("orders")) == {"before"}
@@ -173,7 +173,7 @@ async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: 
         assert not await is_welcome(world, thief)
         with pytest.raises(Unauthenticated):
             await read_status(old_operator)
-        with pytest.raises(Rejected, match="unknown here"):
+        with pytest.raises(Rejected, match="unknown or has expired"):
             await world.start("d", **unspent)
         assert (
             "used by orders at 127.0.0.1"
@@ -181,7 +181,7 @@ async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: 
         )
 
         await administer(a, "finish-rotation")
-        with pytest.raises(Unavailable, match="has not proved"):
+        with pytest.raises(Unavailable, match="does not match fingerprint"):
             await read_status(old_connection_string)
         await read_status(connection_string_for(a, token))
         await world.up.pop("c").stop()
@@ -402,10 +402,10 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
 
         assert await restored(secret=text) == ["orders"]
         await read_status(connection_string)
-        with pytest.raises(Rejected, match="unknown here"):
+        with pytest.raises(Rejected, match="unknown or has expired"):
             await world.start("b", **unspent)
         await restored()
-        with pytest.raises(Unavailable, match="has not proved"):
+        with pytest.raises(Unavailable, match="does not match fingerprint"):
             await read_status(connection_string)
         assert await restored(secret=text, revoke_all=True) == []
         with pytest.raises(Unauthenticated):

@@ -27,7 +27,8 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
     if not command.session:
         return Refused(
             Invalid.code,
-            "The session id must not be empty, because an empty id marks permanent instances.",
+            "The session id must not be empty, because an empty id marks permanent instances. "
+            "Use a random id.",
         )
     before = catalog.sessions.find(command.session)
     session = Session(
