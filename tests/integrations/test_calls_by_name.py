@@ -123,7 +123,7 @@ def test_static_instances_need_no_registry() -> None:
         assert registry.register("c", port=1).state == "pending"
         with pytest.raises(waypost.Unavailable, match="Add NAME=HOST:PORT"):
             registry.service("c").pick()
-    with pytest.raises(waypost.Invalid, match="'a=h' is not NAME=HOST:PORT"):
+    with pytest.raises(waypost.Invalid, match="'a=h' does not have the form NAME=HOST:PORT"):
         waypost.connect("static:a=h")
 
 

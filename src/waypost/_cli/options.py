@@ -51,7 +51,7 @@ def parse_local_time(text: str) -> int:
     try:
         return parse_time("", text, datetime.now())  # noqa: DTZ005
     except Invalid as error:
-        raise click.BadParameter(error.message.removeprefix(": ")) from None
+        raise click.BadParameter(error.message) from None
 
 
 def pair(value: str | tuple[str, str]) -> tuple[str, str]:

@@ -399,8 +399,8 @@ def _validate_script(check: Check, scripts_on: NodeName) -> None:
         )
     if not 1 <= len(check.args) <= ARGS_MAX or not check.args[0]:
         raise Invalid(
-            f"A script check needs a program and at most {ARGS_MAX} args in total, but it has "
-            f"{len(check.args)}. List the program first, followed by its arguments.",
+            f"The script's check.args must start with a program name and have at most {ARGS_MAX} "
+            f"entries ({len(check.args)} given).",
             field="check.args",
         )
     for arg in check.args:

@@ -460,8 +460,14 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
         ([HEAD, [2, "orders", 1, None, [], [ORPHAN]]], "not listed"),
         ([HEAD, [2, "orders", 1, None, [], [[1, 2]]]], "cannot be decoded"),
         ([HEAD, [7]], "cannot be decoded"),
-        ([CHECKED, [2, "orders", 1, None, [], [RECORD]]], "0 check and node rows, but its header declares 1"),
-        ([HEAD, [2, "orders", 1, None, [], [RECORD]], ROW], "1 check and node rows, but its header declares 0"),
+        (
+            [CHECKED, [2, "orders", 1, None, [], [RECORD]]],
+            "0 check and node rows, but its header declares 1",
+        ),
+        (
+            [HEAD, [2, "orders", 1, None, [], [RECORD]], ROW],
+            "1 check and node rows, but its header declares 0",
+        ),
         ([CHECKED, [2, "orders", 1, None, [], [RECORD]], LOST], "missing"),
         ([HEAD, [3, [["c-1", []]]]], "0 fields"),
         ([HEAD, [3, [["c-1", [1, 1]]]]], "2 fields"),
@@ -469,7 +475,10 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
         ([HEAD, "nonsense"], "cannot be decoded"),
         ([KEYED, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
         ([HEAD, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "contradict"),
-        ([KEYED, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]], "counts of keys and keyspace rows are"),
+        (
+            [KEYED, KEYSPACE, [2, "orders", 1, None, [], [RECORD]]],
+            "counts of keys and keyspace rows are",
+        ),
         ([KEYED, KEYSPACE, KEYSPACE], "second keyspace"),
         ([KEYED, [17, []]], "precedes the keyspace header"),
         ([KEYED, [18, [], [], []]], "precedes the keyspace header"),

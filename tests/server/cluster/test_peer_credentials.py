@@ -104,7 +104,7 @@ async def test_cluster_secret_does_not_allow_impersonating_another_member(tmp_pa
         )
 
         assert kind == wire.FAULT
-        assert "has not the key of node" in wire.decode_fault(body).message
+        assert "does not match the key of node" in wire.decode_fault(body).message
         await world.register("b", "after")
 
 

@@ -67,17 +67,17 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
     [
         ({"name": "tools"}, "com.example/tools"),
         ({"version": 1}, "version"),
-        ({"version": "latest"}, "an exact one"),
-        ({"version": "^1.2"}, "an exact one"),
+        ({"version": "latest"}, "an exact version"),
+        ({"version": "^1.2"}, "an exact version"),
         ({"packages": [{"identifier": "x"}]}, "registryType"),
         ({"packages": [PACKAGE | {"version": 1}]}, r"packages\[0\].version"),
         ({"packages": [PACKAGE | {"environmentVariables": {"A": "b"}}]}, "environmentVariables"),
-        ({"packages": [PACKAGE | {"transport": {"type": "sse"}}]}, "needs a `url`"),
+        ({"packages": [PACKAGE | {"transport": {"type": "sse"}}]}, "requires a `url`"),
         ({"packages": [PACKAGE | {"packageArguments": [{"type": "positional"}]}]}, "valueHint"),
         ({"repository": {"url": "https://example.com/a"}}, "`source`"),
         ({"icons": [{"src": "https://example.com/a", "sizes": "48x48"}]}, "sizes"),
         ({"remotes": [{"url": "http://["}]}, "server.json"),
-        ({"x": "x" * 30_000}, "at most 24576"),
+        ({"x": "x" * 30_000}, "the limit is 24576"),
     ],
 )
 def test_a_wrong_description_is_refused_with_the_remedy(

@@ -83,5 +83,5 @@ def test_a_moment_is_read_as_at_three_in_the_morning(text: str, meant: str) -> N
         parse_time("at", text, now)
         == datetime.fromisoformat(f"2026-12-{meant}Z").timestamp() * 1000
     )
-    with pytest.raises(Invalid, match="write 2h"):
+    with pytest.raises(Invalid, match="such as 2h"):
         parse_time("at", f"{text}?", now)

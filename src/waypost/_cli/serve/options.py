@@ -63,7 +63,7 @@ def _networks(text: str) -> list[str]:
     try:
         AllowedAddresses(networks)
     except Invalid as error:
-        raise click.BadParameter(error.message.removeprefix("check-allow: ")) from None
+        raise click.BadParameter(error.message) from None
     return networks
 
 

@@ -96,7 +96,7 @@ async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None
     for check, message in (
         ({"Args": ["true"]}, "Interval must be > 0"),
         ({"Args": [""], "Interval": "1s"}, "check.args"),
-        ({"Args": ["x"] * 65, "Interval": "1s"}, "check.args: 65 given"),
+        ({"Args": ["x"] * 65, "Interval": "1s"}, "at most 64 entries (65 given)"),
         ({"Args": ["x\0"], "Interval": "1s"}, "check.args"),
         ({"Script": "true", "Interval": "1s"}, "Script is not supported"),
     ):
@@ -150,9 +150,9 @@ async def test_no_other_api_takes_a_script(server: Mounted) -> None:
     response = await server.request(path, 400, method="PUT", json={"kind": "script"})
     assert "kind" in response.text
     check = Check("c", kind="script", args=("true",), runs_on=name)
-    with pytest.raises(Invalid, match="by the Consul door alone"):
+    with pytest.raises(Invalid, match="only through the Consul API"):
         await server.registry.put_check("job", "job", check)
-    with pytest.raises(Invalid, match="by the Consul door alone"):
+    with pytest.raises(Invalid, match="only through the Consul API"):
         validate_check(msgspec.structs.replace(check, kind="ttl", ttl_ms=1_000))
 
 
@@ -259,7 +259,7 @@ async def test_a_service_is_registered_though_its_check_can_never_pass(server: M
             await server.request(REGISTER, method="PUT", json=body)
             shown = (await server.request("/v1/agent/checks")).json()["service:web"]
             assert (shown["Status"], shown["Interval"]) == ("critical", "10s")
-            assert shown["Output"].startswith("check.target")
+            assert "is not valid for a check of kind" in shown["Output"]
     body["Check"] = {"HTTP": f"http://{server.server.http_address}/", "Interval": "10s"}
     await server.request(REGISTER, method="PUT", json=body)
     await until_status(server, "service:web", "passing")

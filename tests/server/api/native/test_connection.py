@@ -73,7 +73,10 @@ async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connectio
 
     fault = await peer.fault(0)
     assert fault.code == "protocol-violation"
-    assert f"frame length {length} is outside 5 to {wire.REQUEST_BYTES_MAX}" in fault.message
+    assert (
+        f"frame length {length} is outside the range of 5 to {wire.REQUEST_BYTES_MAX}"
+        in fault.message
+    )
     assert await peer.receives_eof()
 
 

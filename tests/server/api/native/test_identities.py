@@ -131,7 +131,7 @@ async def test_client_without_a_token_has_the_anonymous_grants(world: World) -> 
     unauthenticated = await world.connect()
 
     assert len((await unauthenticated.resolve("orders")).records) == 1
-    with pytest.raises(Denied, match="needs a token"):
+    with pytest.raises(Denied, match="requires a token"):
         await unauthenticated.resolve("pay")
     with pytest.raises(Denied):
         await unauthenticated.register("orders", "o-2")
@@ -238,7 +238,7 @@ async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world:
 
 async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world: World) -> None:
     nobody = Holder(world, await world.connect())
-    with pytest.raises(Rejected, match="make an admin first"):
+    with pytest.raises(Rejected, match="Create an admin"):
         await nobody.request("enforce")
     await nobody.allow("ann", Grants(admin=True))
 
