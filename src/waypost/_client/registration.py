@@ -33,7 +33,7 @@ from waypost.model import (
 
 log = logging.getLogger("waypost.client")
 
-WHY_DRAINING: Final = "drain asked for"
+WHY_DRAINING: Final = "drain requested"
 EVERYWHERE: Final = ("0.0.0.0", "::")
 _NOT_OF_AN_ID = re.compile(r"[^A-Za-z0-9._:@-]+")
 

@@ -156,13 +156,13 @@ def test_health_declared_during_a_critical_check_applies_after_recovery(feed: Fe
 
 def test_draining_instance_ignores_check_results(feed: Feed) -> None:
     feed.one(put(status="passing"))
-    feed.one(SetHealth("orders", "i-1", "draining", "drain asked for"))
+    feed.one(SetHealth("orders", "i-1", "draining", "drain requested"))
 
     feed.one(report("critical"))
     feed.one(Register(instance()))
 
     assert feed.record().health == "draining"
-    assert feed.record().why == "drain asked for"
+    assert feed.record().why == "drain requested"
     feed.one(SetHealth("orders", "i-1", "passing"))
     assert feed.record().health == "critical"
 

@@ -159,7 +159,7 @@ async def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_g
         assert has(leader, "kept")
         changes = leader.node.catalog.since("orders", revision)
         assert changes is not None
-        assert "was not heard" in changes[-1].record.why
+        assert "was unreachable" in changes[-1].record.why
 
 
 async def test_a_renewal_at_another_node_is_heard_by_the_owner_of_the_lease(tmp_path: Path) -> None:

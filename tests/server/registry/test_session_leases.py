@@ -61,7 +61,7 @@ def test_a_silent_session_is_pinged_twice_and_then_expired_when_its_lease_is_ove
     assert world.proposed == []
 
     world.sessions.tick(9 * S)
-    assert world.proposed == [Expire("s", 1, "lease expired: nothing heard for 9.0 s")]
+    assert world.proposed == [Expire("s", 1, "lease expired: no heartbeat for 9.0 s")]
 
 
 def test_a_lease_that_has_no_even_thirds_is_over_no_later_for_it() -> None:

@@ -278,7 +278,7 @@ class NodeRegistry:
 
         The wait ends after ``deadline_ms``. The result counts the watchers that have not confirmed.
         """
-        await self.set_health(service, instance_id, "draining", "drain asked for", incarnation)
+        await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
         # Use the record's revision, because the write is a no-op if it was already draining.
         revision = self._visible().record(service, instance_id).revision
         here, peers = self._node.observers.watches.all_seen, self._node.peers

@@ -271,7 +271,7 @@ class OwnedSessions:
         held.last_contact_ns = _last_contact(held)
         silent_ns = now_ns - held.last_contact_ns
         if silent_ns >= held.ttl_ns:
-            self._expire(held, f"lease expired: nothing heard for {silent_ns / 1e9:.1f} s")
+            self._expire(held, f"lease expired: no heartbeat for {silent_ns / 1e9:.1f} s")
             return
         step = held.ttl_ns // PINGS_PER_LEASE
         if held.connection is not None and silent_ns >= step:

@@ -100,5 +100,5 @@ class LostNodes:
             if lost.due[0][0] > silent_ms:
                 return
             _, session, attachment = heapq.heappop(lost.due)
-            why = f"lease expired: its node {name} was not heard for {silent_ms / 1000:.1f} s"
+            why = f"lease expired: node {name} was unreachable for {silent_ms / 1000:.1f} s"
             self._propose(Expire(session, attachment, why))
