@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# aiohttp 3.14.5: ClientTimeout(total=) ends a read of the body, and not response.content.wait_eof().
-# That is how a middleware would wait for a whole body without taking it from the caller.
+# aiohttp 3.14.5: ClientTimeout(total=) interrupts a body read, but not response.content.wait_eof().
+# A middleware would use wait_eof() to wait for the whole body without consuming it.
 #
-# Seen, with total=0.5 and a body that comes after 1.5 s: read raises TimeoutError, wait_eof returns.
+# Observed with total=0.5 and a body that arrives after 1.5 s: read() raises TimeoutError, but
+# wait_eof() returns normally.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

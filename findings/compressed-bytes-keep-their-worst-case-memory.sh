@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# zstandard 0.26.0: the bytes that ZstdCompressor.compress returns keep the memory that the worst
-# case would need, which is more than the input.  len() and sys.getsizeof() show the short size.
-# So keeping compressed blocks in memory saves no allocation until each is copied.
+# zstandard 0.26.0: the bytes object returned by ZstdCompressor.compress keeps its worst-case
+# allocation, which is larger than the input. len() and sys.getsizeof() report only the compressed
+# size. Storing compressed blocks therefore saves no memory unless each block is copied.
 #
-# Seen: a megabyte becomes less than 200 bytes, which hold more than 1,000,000; a copy holds < 1,000.
+# Observed: one megabyte compresses to under 200 bytes, but more than 1,000,000 bytes stay allocated.
+# A copy allocates fewer than 1,000.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# A gRPC server in Python cannot take a client certificate from some clients and none from others.
+# A Python gRPC server cannot make client certificates optional.
 #
 # Versions: grpcio 1.74.0, trustme 1.2.1.
 #
-# ssl_server_credentials(..., root_certificates=CA, require_client_auth=False) reads like Python's
-# ssl.CERT_OPTIONAL or Go's VerifyClientCertIfGiven: verify a certificate if there is one. It is not.
-# The server asks nobody for a certificate, so a client that has a good one arrives without a name.
-# One port therefore cannot serve clients with certificates beside clients with tokens.
+# ssl_server_credentials(..., root_certificates=CA, require_client_auth=False) looks like Python's
+# ssl.CERT_OPTIONAL or Go's VerifyClientCertIfGiven, which verify a certificate if the client has one.
+# In fact, the server never requests a certificate, so even a client with a valid one is anonymous.
+# One port therefore cannot serve both clients with certificates and clients with tokens.
 #
-# Seen, for the same client with a valid certificate:
+# Observed for the same client with a valid certificate:
 #   require_client_auth=True: [b'orders']
 #   require_client_auth=False: None
 set -euo pipefail

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# mcp 2.4.1: the client asks for the list of tools only after its first tools/call has returned, to
-# validate the result.  So a proxy that learns read-only hints from passing answers knows none at the
-# first call.  And if that list fails, call_tool raises although the tool has run.
+# mcp 2.4.1: the client requests the tool list only after its first tools/call has returned, in order
+# to validate the result. A proxy that collects read-only hints from responses therefore has none for
+# the first call. Also, if tools/list fails, call_tool raises even though the tool has run.
 #
-# Seen: tools/call, then tools/list; with the list refused, an error after 1 run of the tool.
+# Observed: tools/call is sent before tools/list. If tools/list is rejected, call_tool raises after
+# the tool has run once.
 set -euo pipefail
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# After a failover, Nacos' Python client is connected at once, but unregistered for up to 30 s.
+# After a failover, the Nacos Python client reconnects immediately but stays unregistered for up to 30 s.
 #
 # Version: nacos-sdk-python 3.2.0.
 #
-# An ephemeral instance belongs to its connection, so a client registers it again on a new one. Go's
-# client does so when it connects, and Java's within 3 s. In Python's, connecting does not wake the
-# task that does it: that runs every 30 s, counted from the client's start, and no option changes it.
+# An ephemeral instance belongs to its connection, so a client must register it again after
+# reconnecting. The Go client does so immediately, and the Java client within 3 s. The Python client
+# leaves it to a task that runs every 30 s from the client's start. Reconnecting does not wake that
+# task, and the interval is not configurable.
 #
-# Seen, with a server that ends the client's stream right after the first registration:
+# Observed with a server that closes the client's stream right after the first registration:
 #   connected again after 0 s, registered again after 30 s
 set -euo pipefail
 directory=$(mktemp -d)

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Schemathesis' tests are lost when pytest 9.2 runs them in parallel, and the run passes.
+# When pytest 9.2 runs Schemathesis tests in parallel, it silently skips some and the run passes.
 #
-# Versions: schemathesis 4.32.5, pytest-xdist 3.9.0, pytest 9.2.0 (and 9.1.1, where it is not so).
+# Versions: schemathesis 4.32.5, pytest-xdist 3.9.0, pytest 9.2.0 (9.1.1 is not affected).
 #
-# Schemathesis makes one test for each operation of an API and puts the operation into the test's
-# name. pytest 9.2 builds a test's id from the function's original name and its parameters instead of
-# that name, so all operations share one id. Alone, pytest runs them all the same. With pytest-xdist's
-# --dist loadgroup (and loadscope, loadfile) tests are queued by their ids: one operation is tested, the
-# others are not, and the exit code is 0. The only sign is that fewer tests passed than were counted.
+# Schemathesis generates one test per API operation and includes the operation in the test name.
+# pytest 9.2 builds the test id from the function's original name and parameters instead, so all
+# operations share one id. A serial run still executes them all. With pytest-xdist's --dist loadgroup,
+# loadscope or loadfile, tests are queued by id, so only one operation is tested and the exit code is
+# 0. The only symptom is that fewer tests pass than were collected.
 #
-# Seen:
+# Observed:
 #   pytest 9.1.1: 2 workers [3 items], 3 passed, exit code 0
 #   pytest 9.2.0: 2 workers [3 items], 1 passed, exit code 0
 set -euo pipefail

@@ -1,7 +1,8 @@
-"""What holds for every test, and which lane it runs in.
+"""Shared pytest configuration, and the assignment of tests to ``make`` targets (lanes).
 
-What runs in this process needs no marker: ``make test`` runs it, on any machine with Python.
-The other lanes have markers, which whole folders get here and single tests by hand.
+In-process tests need no marker. ``make test`` runs them on any machine with Python. The other lanes
+are selected by markers, which this module adds to whole directories. Individual tests can also be
+marked by hand.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A process that stands still, from the moment at which it does."""
+"""Helpers that pause a process with a signal, wait until it has stopped, and resume it."""
 
 import os
 import signal

@@ -1,7 +1,8 @@
-"""``make prove``: what finds rare faults by doing much, and is worth as many minutes as there are.
+"""Search for rare bugs with long-running tests (``make prove``).
 
-Known bugs are put back and must be noticed; cores and members walk at random; whole clusters run
-on virtual time; a real cluster loses leaders under load.  Each proof gets its share of the minutes.
+The stages are mutation tests, a comparison of the C extension with the Python code, cluster
+simulations, random walks of the consensus code, and a soak test that kills the leaders of a real
+cluster. Each stage gets a fixed share of the total time.
 """
 
 import argparse
@@ -13,58 +14,67 @@ from typing import NamedTuple
 
 
 class Proof(NamedTuple):
-    """One program, and how it is told to take so many seconds."""
+    """One stage of the run: a program, and the option that limits its duration."""
 
     name: str
     share: float
-    """Of the whole time."""
+    """The fraction of the total time that this stage gets."""
     command: Sequence[str]
     seconds: str
-    """The option that takes them."""
+    """The option that sets the duration, either ``--seconds`` or ``--seeds``."""
 
 
 PROOFS = (
-    Proof("known bugs, put back", 0.32, ["-m", "tests.mutants"], "--seconds"),
+    Proof("mutation tests", 0.32, ["-m", "tests.mutants"], "--seconds"),
     Proof(
-        "compiled or not",
+        "C extension against Python",
         0.04,
         ["-m", "tests.server.catalog.speedups.test_against_python"],
         "--seconds",
     ),
-    Proof("raft, simulated", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
-    Proof("paxos, simulated", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
+    Proof("Raft simulation", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
+    Proof("Paxos simulation", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
     Proof(
-        "raft, walking", 0.06, ["-m", "tests.consensus.core.walk", "--engine", "raft"], "--seconds"
+        "Raft random walks",
+        0.06,
+        ["-m", "tests.consensus.core.walk", "--engine", "raft"],
+        "--seconds",
     ),
     Proof(
-        "paxos, walking",
+        "Paxos random walks",
         0.06,
         ["-m", "tests.consensus.core.walk", "--engine", "paxos"],
         "--seconds",
     ),
-    Proof("epochs, walking", 0.06, ["-m", "tests.consensus.epochs.walk"], "--seconds"),
-    Proof("blocking queries", 0.18, ["-m", "tests.system.real_clients.consul.soak"], "--seconds"),
+    Proof("epoch random walks", 0.06, ["-m", "tests.consensus.epochs.walk"], "--seconds"),
+    Proof(
+        "blocking query soak test",
+        0.18,
+        ["-m", "tests.system.real_clients.consul.soak"],
+        "--seconds",
+    ),
 )
 TESTS_FROM_MINUTES = 20
-"""With fewer, new examples and the tests marked ``prove`` are left out: they take more than ten."""
+"""Shorter runs skip the ``prove`` tests and new Hypothesis examples, which take over ten minutes.
+"""
 SEEDS_PER_S = 10
-"""What one processor simulates; two of them work side by side."""
+"""The approximate simulation rate, used to convert a time budget into a number of seeds."""
 
 
 def main() -> int:
-    """Run each proof, with what it prints; tell at the end which failed."""
+    """Run all stages, and list the failed ones at the end. Return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=float, default=60.0, help="all proofs together")
+    parser.add_argument("--minutes", type=float, default=60.0, help="total duration of all stages")
     minutes = parser.parse_args().minutes
     failed = []
     if minutes >= TESTS_FROM_MINUTES:
         tests = [sys.executable, "-m", "pytest", "-m", "prove", "--numprocesses", "2"]
         if subprocess.run(tests, check=False).returncode:
-            failed.append("tests at length")
+            failed.append("long-running tests")
         anywhere = "hypothesis and not clients and not prove"
         tests = [sys.executable, "-m", "pytest", "-m", anywhere, "--numprocesses", "2"]
         if subprocess.run([*tests, "--hypothesis-profile", "explore"], check=False).returncode:
-            failed.append("properties, with new examples")
+            failed.append("property tests with new examples")
     for proof in PROOFS:
         seconds = int(max(5.0, minutes * 60 * proof.share))
         amount = seconds * SEEDS_PER_S if proof.seconds == "--seeds" else seconds
@@ -73,10 +83,12 @@ def main() -> int:
         began = time.monotonic()
         command = [sys.executable, *proof.command, proof.seconds, str(amount), *jobs]
         code = subprocess.run(command, check=False).returncode
-        print(f"== {proof.name}: {'FAILED' if code else 'holds'}, {time.monotonic() - began:.0f} s")
+        print(
+            f"== {proof.name}: {'FAILED' if code else 'passed'}, {time.monotonic() - began:.0f} s"
+        )
         if code:
             failed.append(proof.name)
-    print("\nall holds" if not failed else f"\nfailed: {', '.join(failed)}")
+    print("\nAll stages passed." if not failed else f"\nFailed stages: {', '.join(failed)}")
     return 1 if failed else 0
 
 

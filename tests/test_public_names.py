@@ -1,4 +1,4 @@
-"""``import waypost`` is fast, and what it promises is there."""
+"""``import waypost`` is fast, and exports the documented names."""
 
 import ast
 import inspect

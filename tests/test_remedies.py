@@ -1,4 +1,4 @@
-"""What a message tells its reader to do can be done."""
+"""The commands and paths that error messages suggest exist."""
 
 import re
 from pathlib import Path

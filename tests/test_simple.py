@@ -1,4 +1,4 @@
-"""The front page, as a newcomer uses it."""
+"""Tests for the simple API that the README introduces."""
 
 import os
 import signal

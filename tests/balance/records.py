@@ -1,4 +1,4 @@
-"""Records of a service, as a consumer learns them from the registry."""
+"""Instance records for the load-balancing tests."""
 
 from waypost.model import Health, Instance, Record
 

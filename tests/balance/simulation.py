@@ -1,10 +1,10 @@
-"""Consumers, each with a pool of its own, and the instances that they call, on virtual time.
+"""Simulate consumers and the instances that they call, on virtual time.
 
-Calls arrive at random (Poisson) at a random consumer.  An instance serves as many calls at once as
-it has workers, the rest wait in the order they came; how long it works on one is exponentially
-distributed.  A failing instance answers every call within ``FAILS_WITHIN_NS``, with a failure.
+Each consumer has its own pool. Calls arrive at a random consumer as a Poisson process. An instance
+serves one call per worker and queues the rest in arrival order. Service times are exponentially
+distributed. A failing instance returns an error for every call within ``FAILS_WITHIN_NS``.
 
-``python -m tests.balance.simulation`` prints the table that docs/balancing.md shows.
+``python -m tests.balance.simulation`` prints the table in docs/balancing.md.
 """
 
 from collections import Counter, deque

@@ -1,4 +1,4 @@
-"""The weights that the registry makes of load."""
+"""Tests for the weights that the registry computes from load reports."""
 
 import pytest
 from benchmarks.balancing import world

@@ -1,4 +1,4 @@
-"""What the benchmark of picks prints; how fast they are, it says itself."""
+"""Tests for the output format of the pick benchmark."""
 
 import json
 import sys

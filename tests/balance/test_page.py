@@ -1,4 +1,4 @@
-"""The examples of docs/balancing.md run as they stand."""
+"""Run the examples in docs/balancing.md."""
 
 import re
 from pathlib import Path

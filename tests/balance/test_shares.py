@@ -1,4 +1,4 @@
-"""Ejection, slow start, zones and panic, under every policy."""
+"""Tests for ejection, slow start, zones and panic mode under every policy."""
 
 from collections import Counter
 from collections.abc import Container

@@ -1,4 +1,4 @@
-"""What the policies do to a service under load: the promises that no single pick can show."""
+"""Tests for the statistical behavior of the policies under simulated traffic."""
 
 import pytest
 from tests.balance.simulation import Instance, World

@@ -1,7 +1,7 @@
-"""Run the command line with a pipe or with a terminal: in this process, or as processes.
+"""Helpers that run the CLI with a pipe or a terminal, in-process or as a subprocess.
 
-Most tests look at what a command prints, and that is the same in this process, which saves half a
-second of imports.  Signals, streams and forks need real processes.
+Most tests only check the output of a command, so they run it in-process and save half a second of
+imports. Tests of signals, streaming and forks need real processes.
 """
 
 import fcntl

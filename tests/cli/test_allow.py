@@ -1,4 +1,4 @@
-"""``waypost allow`` and the commands beside it, as an operator types them."""
+"""Tests for ``waypost allow`` and the related access control commands."""
 
 import json
 import os

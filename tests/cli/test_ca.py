@@ -1,4 +1,4 @@
-"""``waypost ca``: what other people's clients need to know a registry."""
+"""Tests for ``waypost ca``, which prints the CA certificate for third-party clients."""
 
 import ssl
 import urllib.request

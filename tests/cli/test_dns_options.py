@@ -1,4 +1,4 @@
-"""What ``serve`` is told of DNS."""
+"""Tests for the DNS options of ``waypost serve``."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Three members are killed, and one or two of them begin again."""
+"""Tests for recovering a three-node cluster from one or two surviving members."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The commands that ask a registry once: services, status, deregister, drain."""
+"""Tests for the ``services``, ``status``, ``deregister`` and ``drain`` commands."""
 
 import asyncio
 import threading

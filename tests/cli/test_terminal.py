@@ -1,4 +1,4 @@
-"""Whatever strangers write, a terminal and a log show it, and obey none of it."""
+"""Control characters in untrusted text are escaped in terminal output and in logs."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""What the command line says to somebody who is new to it, or has made a mistake."""
+"""Tests for the CLI's help texts and its messages for common mistakes."""
 
 import os
 from pathlib import Path

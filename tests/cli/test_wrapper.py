@@ -1,4 +1,4 @@
-"""``waypost register -- CMD``: one life for wrapper and program, whichever of them is sent what."""
+"""Tests for signals and process lifetimes under ``waypost register -- CMD``."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Records for tests of the client."""
+"""Records and changes for the client tests."""
 
 from waypost.model import Change, ChangeKind, Health, Instance, Record
 

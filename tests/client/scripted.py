@@ -1,5 +1,7 @@
-"""A node that says what a test tells it to, in true frames over TCP: for what a real node would
-not do on demand (fall silent, go, refuse)."""
+"""A fake node that sends scripted frames over TCP.
+
+Tests use it to trigger timeouts, disconnects and errors that a real node cannot produce on demand.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -1,4 +1,4 @@
-"""How long is waited between attempts, and when a node is left."""
+"""Tests for retry delays, and for the decision to fail over to another node."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The same verbs from threads, from forks, and at the end of a process."""
+"""Tests for the blocking client with threads, with forks and at process exit."""
 
 import os
 import subprocess

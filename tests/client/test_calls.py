@@ -1,4 +1,4 @@
-"""Whom a consumer calls, one call after the other on virtual time, and what it learns from them."""
+"""Tests for instance selection and failure tracking in sequential calls on virtual time."""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Which node the client is connected to, and what it does when that node is no good."""
+"""Tests for how the client selects a node and fails over to another one."""
 
 import asyncio
 import logging

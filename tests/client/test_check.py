@@ -1,4 +1,4 @@
-"""Checks that a provider asks for: what they mean, and a registry that looks."""
+"""Tests for the health checks that a provider passes to ``register``."""
 
 import asyncio
 import socket

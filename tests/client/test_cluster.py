@@ -1,4 +1,4 @@
-"""What a client keeps through the loss of nodes: real nodes, in this process."""
+"""Tests for client failover, using a real cluster in this process."""
 
 import asyncio
 from contextlib import AsyncExitStack

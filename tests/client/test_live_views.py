@@ -1,4 +1,4 @@
-"""Views across reconnects, slow readers and nodes that refuse."""
+"""Tests for service views with reconnects, slow readers and rejected watches."""
 
 import asyncio
 import gc

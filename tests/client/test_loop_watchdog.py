@@ -1,4 +1,4 @@
-"""Whether a program's event loop turns, seen from another one."""
+"""Tests for detecting that the application's event loop is blocked."""
 
 import asyncio
 

@@ -1,5 +1,4 @@
-"""A client that knows a registry's fingerprint tells its token to that registry, and to nobody who
-stands in between or in its place."""
+"""A client with a registry fingerprint never sends its token to an impostor or eavesdropper."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The examples, on docs/python.md and beside it, run as they stand."""
+"""Run the examples in docs/python.md and the related pages."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The verbs, against a real registry in this process."""
+"""Tests for the client's operations, using a real registry in this process."""
 
 import asyncio
 import logging

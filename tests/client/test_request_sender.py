@@ -1,4 +1,4 @@
-"""Requests are asked again, here or elsewhere, until they are answered or it is pointless."""
+"""Tests for retrying requests on the same node or on another node."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The registry is killed and comes back; providers and consumers notice as little as possible."""
+"""Tests for providers and consumers while the registry is killed and restarted."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What answers when no registry does."""
+"""Tests for the cache that serves results while the registry is unreachable."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""DesiredState stay registered whatever a node does; here it does it on demand."""
+"""Tests that the session restores its registrations after scripted node failures."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

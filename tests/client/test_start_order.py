@@ -1,4 +1,4 @@
-"""Services and their registry may start in any order."""
+"""Services and their registry can start in any order."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""The thread that clients live on: what a program's own loops, ends and forks do to them."""
+"""Tests for the client's background thread with busy event loops, shutdown and forks."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""What becomes of writes when no answers come: here a node does on demand what that takes."""
+"""Tests for batching and retrying writes, using a scripted node that drops responses."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -1,4 +1,4 @@
-"""Three nodes of one cluster in this process, with their disks, to be stopped and started again."""
+"""An in-process cluster of three durable nodes that can be stopped and restarted."""
 
 import asyncio
 import socket

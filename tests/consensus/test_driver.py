@@ -1,4 +1,4 @@
-"""The driver, with a member whose steps the test writes."""
+"""Tests for the consensus driver, using a member with scripted steps."""
 
 from collections import deque
 from typing import cast

@@ -1,14 +1,14 @@
-"""Runs the code of a page as it stands, from top to bottom, as a reader would paste it.
+"""Run the code blocks of a documentation page in order, exactly as they are written.
 
-What runs is said by the word after the fence, and those that follow it:
+The info string after the opening fence selects how a block runs:
 
-    python              a program of its own
-    python test         a file of tests, under pytest
-    python no-run       not run: for what cannot be; there should be few
-    console             a shell's: the lines that begin with ``$``
+    python              as a separate program
+    python test         as a test file, under pytest
+    python no-run       not at all (use this only for code that cannot run)
+    console             in a shell, for the lines that start with ``$``
 
-Everything else is for reading.  A registry in memory listens at ``$WAYPOST``, ``$WAYPOST_HTTP``
-and ``$WAYPOST_DNS``; the current directory is empty at the top of the page.
+All other blocks are ignored. An in-memory registry listens at ``$WAYPOST``, ``$WAYPOST_HTTP`` and
+``$WAYPOST_DNS``. Each page starts in an empty working directory.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Every page runs as it stands, here or beside the code that it is about."""
+"""Run the examples in the documentation, and check its links."""
 
 import re
 import socket

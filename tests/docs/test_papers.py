@@ -1,4 +1,4 @@
-"""The pages on Raft and Multi-Paxos name functions and files that exist."""
+"""The functions and files named in the Raft and Multi-Paxos pages exist."""
 
 import importlib
 import pkgutil

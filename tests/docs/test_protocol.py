@@ -1,4 +1,4 @@
-"""docs/protocol.md says what the code says: every table, every limit, every byte of its example."""
+"""Check the tables, limits and example bytes in docs/protocol.md against the code."""
 
 import json
 import os
@@ -36,7 +36,7 @@ INNER = {
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     *(commands.LogBatch, commands.Origin, commands.ActFor),
     *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),
-    # and of what other doors do to keys
+    # The key commands that the other APIs use.
     *(commands.Transact, *get_args(commands.KeyCommand)),
     *get_args(commands.Operation),
 }

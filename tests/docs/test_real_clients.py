@@ -1,4 +1,4 @@
-"""The page of the clients that are tested names tests that are there."""
+"""The page that lists the tested clients refers to tests that exist."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""The runner of the pages runs what it should, and a page that does not work fails."""
+"""The documentation runner executes the right blocks, and reports a block that fails."""
 
 from pathlib import Path
 

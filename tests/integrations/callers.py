@@ -1,4 +1,4 @@
-"""Every real HTTP client with its adapter, behind one interface."""
+"""A common interface to all supported HTTP client libraries and their adapters."""
 
 import asyncio
 import contextvars

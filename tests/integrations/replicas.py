@@ -1,4 +1,4 @@
-"""HTTP servers in the test's own event loop, which misbehave as they are told."""
+"""HTTP servers with configurable faults, running on the test's event loop."""
 
 import asyncio
 import datetime

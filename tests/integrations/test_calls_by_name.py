@@ -1,4 +1,4 @@
-"""The decisions that all adapters share, by way of one of them."""
+"""Tests for the logic that all adapters share, exercised through one adapter."""
 
 import asyncio
 import copy

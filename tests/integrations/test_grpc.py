@@ -1,4 +1,4 @@
-"""Both channels, with real servers."""
+"""Tests for the blocking and asyncio gRPC channels, using real servers."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""What holds for every HTTP client with its adapter."""
+"""Tests that run against the adapter of every HTTP client library."""
 
 import asyncio
 import ssl

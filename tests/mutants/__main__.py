@@ -1,8 +1,8 @@
-"""``python -m tests.mutants``: proves that what the tests claim to catch, they catch.
+"""Run mutation tests, to verify that the test suite detects known bugs.
 
-Every mutant is one known bug of a consensus system, put back into the shipped code.  Each must be
-killed by the scripts, the walks, the simulator or a named test.  One that survives is a hole in the
-tests, and the exit code is 1.
+Each mutant reintroduces one known consensus bug into the real code. The scripts, the random walks,
+the simulator or a named test must detect (kill) it. A surviving mutant indicates a gap in the
+tests, and makes ``python -m tests.mutants`` exit with code 1.
 """
 
 import argparse
@@ -21,7 +21,7 @@ _DEFAULT = ("scripts", "walk", "member", "simulate")
 
 
 def run(name: str, killer: str) -> str:
-    """What the killer says of that mutant; nothing if it finds nothing."""
+    """Run a killer against a mutant. Return the failure, or an empty string if there is none."""
     seconds = SECONDS.get(killer, 300.0)
     command = [sys.executable, "-m", "tests.mutants.killers", name, killer, str(seconds)]
     try:
@@ -29,7 +29,7 @@ def run(name: str, killer: str) -> str:
             command, capture_output=True, text=True, timeout=seconds + 120, check=False
         )
     except subprocess.TimeoutExpired:
-        return "it hangs"
+        return "timed out"
     if "LookupError" in done.stderr:
         raise LookupError(done.stderr.strip().splitlines()[-1])
     if done.returncode == 0:
@@ -38,7 +38,11 @@ def run(name: str, killer: str) -> str:
 
 
 def attempt(mutant: Mutant, until: float) -> tuple[Mutant, str, str, float] | None:
-    """The killer that found it and what it said, or nothing; None if it is too late to begin."""
+    """Try the killers on a mutant until one detects it.
+
+    Return the mutant, the successful killer (empty if there is none), its output and the elapsed
+    seconds. Return None if the time ``until`` has already passed.
+    """
     began = time.monotonic()
     if began > until:
         return None
@@ -53,11 +57,13 @@ def attempt(mutant: Mutant, until: float) -> tuple[Mutant, str, str, float] | No
 
 
 def main() -> int:
-    """Run them all, or those named, or as many as there is time for."""
+    """Run the selected mutants and print the results. Return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", help="these alone")
+    parser.add_argument("names", nargs="*", help="the mutants to run (default: all)")
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--seconds", type=float, help="begin none later, and take them at random")
+    parser.add_argument(
+        "--seconds", type=float, help="use random order, and start no mutant after this time"
+    )
     args = parser.parse_args()
     chosen = [m for m in MUTANTS if not args.names or m.name in args.names]
     until = math.inf
@@ -85,11 +91,11 @@ def main() -> int:
 
 
 def _all_pass_unchanged(killers: list[str], pool: ThreadPoolExecutor) -> bool:
-    """Whether the killers find nothing in the code as it is; otherwise they prove nothing."""
+    """Return True if all killers pass on the unmodified code, as they must for a valid result."""
     passed = True
     for killer, output in zip(killers, pool.map(partial(run, "none"), killers), strict=True):
         if output:
-            print(f"{killer} finds something in the code as it is, so it proves nothing: {output}")
+            print(f"{killer} also fails without a mutant, so its results are invalid: {output}")
             passed = False
     return passed
 

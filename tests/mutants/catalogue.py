@@ -1,24 +1,24 @@
-"""The mutants: known bugs of consensus systems, put back into this one.
+"""The list of mutants, each of which reintroduces a known bug of consensus systems.
 
-``row`` is the number of the bug in the catalogue that the scripts are named after, or the guarantee
-(G: of a core, D: of a driver, E: of epochs, L: of liveness, S: of security, W: of watches) that it
-breaks.
+``row`` is either the bug number that the consensus scripts are named after, or the guarantee that
+the mutant violates. The letter of a guarantee gives its area: G for the core, D for the driver, E
+for epochs, L for liveness, S for security and W for watches.
 """
 
 import msgspec
 
 
 class Mutant(msgspec.Struct, frozen=True):
-    """One change of one function."""
+    """A change to one function that introduces a bug."""
 
     row: str
     name: str
-    """What the code does with it."""
+    """A short description of the faulty behavior."""
     module: str
     find: str
     put: str
     killers: tuple[str, ...] = ()
-    """What it is set against, if not everything that runs cores, cheapest first."""
+    """The killers to try. By default, all consensus killers are tried, cheapest first."""
 
 
 _C = "waypost._consensus.core."
@@ -469,7 +469,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "if seq < 0:",
         ("tests/server/catalog/test_deduplication.py",),
     ),
-    # Silence
+    # Timeouts
     Mutant(
         "31",
         "a-leader-that-ended-is-waited-for",
@@ -484,7 +484,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "PAUSE_FACTOR * worst",
         "0",
     ),
-    # The contract of a core, and the handover between cores
+    # The core interface, and the handover between epochs
     Mutant(
         "G8",
         "a-leader-takes-whatever-comes",
@@ -603,7 +603,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        self.sessions.reconcile_changed(",
         ("tests/server/api/native/test_sessions.py", "simulate"),
     ),
-    # The driver, and the writes of nodes that do not lead
+    # The driver, and writes forwarded by followers
     Mutant(
         "D5",
         "entries-overtake-a-state-that-is-being-loaded",
@@ -653,7 +653,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            if sync and False:\n                segments.sync()\n",
         ("tests/consensus/storage/test_wal.py",),
     ),
-    # Strangers
+    # Security
     Mutant(
         "S1",
         "the-secret-speaks-for-any-member",
@@ -672,7 +672,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "S3",
-        "the-door-has-the-last-word",
+        "identity-generation-is-not-checked-on-apply",
         "waypost._server.catalog.tables.identities",
         "if identity is not None and identity.generation == acts_for.generation:",
         "if True:",

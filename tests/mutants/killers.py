@@ -1,7 +1,8 @@
-"""What a mutant is set against, cheapest first: scripts, random walks, the simulator, tests.
+"""The checks that can detect (kill) a mutant: scripts, random walks, the simulator and tests.
 
-Each is run in a process of its own by ``__main__``, with the mutant installed before anything else
-is imported.  A killer that raises, or that finds a violation, has killed.
+``__main__`` runs each killer in a separate process, cheapest first, and the mutant is installed
+before anything else is imported. A mutant is killed if the killer raises an exception or finds a
+violation.
 """
 
 import sys
@@ -11,7 +12,7 @@ SECONDS = {"scripts": 60.0, "walk": 25.0, "member": 25.0, "simulate": 60.0}
 
 
 def scripts() -> str:
-    """Play every script; return what went otherwise than written."""
+    """Run all scripts. Return the first mismatch, or an empty string if there is none."""
     from tests.consensus.core.scripts import SCRIPTS, parts_of, play
 
     for path in sorted(SCRIPTS.glob("*/*.txt")):
@@ -31,7 +32,7 @@ def scripts() -> str:
 
 
 def walk(until: float) -> str:
-    """Random walks of cores."""
+    """Run random walks of the cores until the deadline, and return the first failure."""
     from tests.consensus.core.walk import run, steps_of
 
     seed = 0
@@ -46,7 +47,7 @@ def walk(until: float) -> str:
 
 
 def member(until: float) -> str:
-    """Random walks of members, over epochs."""
+    """Run random walks across epochs until the deadline, and return the first failure."""
     from tests.consensus.epochs.walk import Walk
 
     seed = 1
@@ -60,7 +61,7 @@ def member(until: float) -> str:
 
 
 def simulate(until: float) -> str:
-    """Seeds of the simulator."""
+    """Run simulator seeds until the deadline, and return the first failure."""
     from simulator.run import run_seed
 
     seed = 0
@@ -74,23 +75,23 @@ def simulate(until: float) -> str:
 
 
 def tests(paths: list[str]) -> str:
-    """Tests of a floor that the simulator does not run, or that say it more simply."""
+    """Run pytest on the given paths. Return an empty string if all tests pass."""
     import pytest
 
-    # Waypost is a plugin of pytest, and those are imported by pytest itself, which rewrites their
-    # assertions: it would read the sources unchanged.
+    # Waypost is a pytest plugin, so assertion rewriting would import it from the unmodified source
+    # and bypass the mutant.
     options = ["--assert=plain", "-x", "-q", "-p", "no:cacheprovider", "--no-header"]
     code = pytest.main([*options, *paths])
     return "" if code == pytest.ExitCode.OK else f"tests: {' '.join(paths)}"
 
 
 def main(name: str, killer: str, seconds: float) -> str:
-    """Set one mutant against one killer; with the name ``none`` the code as it is."""
+    """Run one killer against one mutant. The name ``none`` selects the unmodified code."""
     from .catalogue import MUTANTS
     from .patching import check_in_use, install
 
     mutants = [mutant for mutant in MUTANTS if mutant.name == name]
-    assert mutants or name == "none", f"no mutant is called {name}"
+    assert mutants or name == "none", f"There is no mutant named {name}."
     for mutant in mutants:
         install(mutant)
     found = _request(killer, time.monotonic() + seconds)

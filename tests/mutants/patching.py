@@ -1,9 +1,8 @@
-"""Runs the shipped code with one function changed, in this process and nowhere on disk.
+"""Apply a mutant at import time, without changing any file.
 
-A mutant names a module, a piece of its source and what to put in its place.  The module is compiled
-from the changed source when it is imported, so this must be set up before anything imports it; a
-piece that does not stand there exactly once is an error: the code has moved on, and so must the
-mutant.
+A mutant specifies a module, a snippet of its source and a replacement. The module is compiled from
+the modified source, so the mutant must be installed before the module is imported. The snippet must
+occur exactly once. If it does not, the code has changed and the mutant needs updating.
 """
 
 import sys
@@ -22,7 +21,7 @@ class _Loader(SourceFileLoader):
         self._mutant = mutant
 
     def path_stats(self, path: str | bytes) -> Any:
-        raise OSError("no cached bytecode of a mutant")
+        raise OSError("Cached bytecode must not be used for a mutant.")
 
     def get_data(self, path: str) -> bytes:
         return mutated(super().get_data(path).decode(), self._mutant).encode()
@@ -45,27 +44,27 @@ class _Finder(MetaPathFinder):
 
 
 def mutated(source: str, mutant: Mutant) -> str:
-    """The source with the change made."""
+    """Return the source with the mutant applied."""
     count = source.count(mutant.find)
     if count != 1:
         raise LookupError(
-            f"{mutant.name}: its piece of {mutant.module} stands there {count} times: the code has "
-            "moved on, find the place again"
+            f"The snippet of mutant {mutant.name} occurs {count} times in {mutant.module}. Update "
+            "the mutant so that it matches exactly once."
         )
     return source.replace(mutant.find, mutant.put)
 
 
 def install(mutant: Mutant) -> None:
-    """Let the mutant be what is imported from here on."""
-    assert mutant.module not in sys.modules, f"{mutant.module} is imported already"
+    """Install an import hook that applies the mutant."""
+    assert mutant.module not in sys.modules, f"{mutant.module} has already been imported."
     sys.meta_path.insert(0, _Finder(mutant))
 
 
 def check_in_use(mutant: Mutant) -> None:
-    """Raise if the module was never imported, or by somebody who reads the source unchanged."""
+    """Raise LookupError unless the module was imported with the mutant applied."""
     module = sys.modules.get(mutant.module)
     if module is None or not isinstance(module.__loader__, _Loader):
         raise LookupError(
-            f"{mutant.name}: {mutant.module} did not run as changed, so this killer tells nothing "
-            "of it: name one that imports it in its own process"
+            f"The killer did not import {mutant.module} with mutant {mutant.name} applied. Choose "
+            "a killer that imports the module in its own process."
         )

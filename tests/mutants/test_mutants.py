@@ -1,4 +1,4 @@
-"""``python -m tests.mutants`` takes minutes for all; here, that each mutant still has its place."""
+"""Check that each mutant still applies. ``python -m tests.mutants`` does the full, slow run."""
 
 from pathlib import Path
 
@@ -29,5 +29,7 @@ def test_a_named_test_runs_the_changed_code() -> None:
 
 
 def test_a_killer_that_never_imports_what_was_changed_proves_nothing() -> None:
-    with pytest.raises(LookupError, match="did not run as changed"):
+    with pytest.raises(
+        LookupError, match=r"did not import .* with mutant a-match-goes-back applied"
+    ):
         run("a-match-goes-back", "tests/consensus/core/test_quorum.py")

@@ -1,4 +1,4 @@
-"""Connection strings: a registry's addresses, with a token or the file that has it."""
+"""Tests for connection strings, which contain addresses and a token or a token file."""
 
 from pathlib import Path
 

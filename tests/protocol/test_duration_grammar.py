@@ -1,4 +1,4 @@
-"""The durations in Waypost's own options and parameters."""
+"""Tests for the duration syntax of Waypost's own options and parameters."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Frames survive any chunking, and nothing but frames gets through."""
+"""Frames are decoded correctly under any chunking, and malformed input is rejected."""
 
 import pytest
 from hypothesis import given

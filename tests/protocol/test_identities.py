@@ -1,4 +1,4 @@
-"""Tokens: what one looks like, and which of a user's own are taken."""
+"""Tests for the format of generated tokens and the validation of user-supplied tokens."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""Cores with one rule broken: what finds nothing in them would find nothing in ours."""
+"""The simulator detects cores that deliberately break one rule of the protocol."""
 
 from collections.abc import Callable
 from pathlib import Path

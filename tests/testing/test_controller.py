@@ -1,4 +1,4 @@
-"""What a test can do to its registry, and what its providers and consumers make of it."""
+"""Tests for controlling a test registry, and for the effects on providers and consumers."""
 
 import json
 import subprocess

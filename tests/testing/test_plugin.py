@@ -1,4 +1,4 @@
-"""The plugin as pytest finds it: there when it is asked for, and otherwise not noticed."""
+"""The pytest plugin provides its fixtures on request, and has no effect otherwise."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The registry of a test, awaited or not; and that nothing of it outlives the test."""
+"""Tests for the blocking and async test registries, and for their cleanup."""
 
 import asyncio
 import threading

@@ -1,8 +1,9 @@
-"""What carries a core in the tests of this folder: a disk of whole writes, and a node around both.
+"""A simulated disk and node for driving a consensus core in tests.
 
-A ``Disk`` is the state after some prefix of the writes that it was given (D3).  A ``Host`` drives a
-core as ``core.Core`` asks for, asserts what the core promises at every step, and lets somebody else
-decide what is delivered, what becomes durable, and when.
+A ``Disk`` holds the state after some prefix of the submitted writes, and never a partial write
+(driver guarantee D3). A ``Host`` drives a core as the ``Core`` interface requires, and asserts the
+core's guarantees at every step. The test controls when messages are delivered and when writes
+become durable.
 """
 
 import zlib

@@ -1,30 +1,33 @@
-"""A small language for conversations between cores, and the transcripts of what they answer.
+"""A small scripting language for testing the interactions between consensus cores.
 
-After the interaction tests of etcd-io/raft (``rafttest``): a script is a text file of commands,
-each followed by ``----`` and by what it is to print.  Where the engines differ, ``---- raft`` and
-``---- paxos`` follow each other.  Time stands still but for ``campaign``, ``tick`` and ``wait``;
-messages and writes wait until they are delivered and persisted.
+It is modeled on the interaction tests of etcd-io/raft (``rafttest``). A script is a text file of
+commands, each followed by ``----`` and its expected output. If the engines differ, the command has
+both a ``---- raft`` and a ``---- paxos`` section. Time advances only when a command advances it.
+Messages and writes stay pending until a command delivers or persists them.
 
-    nodes N [first=ID] [trailing=N] [bytes=N] [uncommitted=N]     N members
-    lead ID               elect a node, quietly: all deliver and persist until nobody has anything
-    campaign ID           its clock runs to its deadline
-    tick MS [ID ...]      time passes; the nodes named, or all, are told if they are late
-    wait MS               time passes, and nobody is told
-    deliver [A>B|>B|A>] [Kind] [count=N] [keep]     in order; ``keep``: and once more, later
-    drop    [A>B|>B|A>] [Kind] [count=N]
-    hold    [A>B|>B|A>] [Kind] [count=N]    and release: they are late
-    cut A B ... / mend    nodes A, B ... and the others do not hear each other any more
-    cut A-B ...           only A and B do not
-    persist ID [count=N]  writes under way become durable
-    stall ID              its writes become durable by ``persist`` only
-    settle [MS]           everything is delivered and persisted, quietly, for some time
-    propose ID X ...      batches; the name is the answer's; X*N: of N bytes
-    seal ID X / read ID R / transfer ID TO / gone ID WHO / space ID full|free
-    snapshot ID / install A>B / lost A>B      take one, carry one, lose one
-    crash ID [keep=N]     of the writes under way, N reached the disk
-    restart ID [rotten=I,J] [forgets=I] [loses=I]     with rotten entries; with the log from I on
-                          and the promises lost; with that log lost, and nobody noticed
+    nodes N [first=ID] [trailing=N] [bytes=N] [uncommitted=N]     Create N members.
+    lead ID               Elect a node, then deliver and persist everything without output.
+    campaign ID           Advance the node's clock to its deadline.
+    tick MS [ID ...]      Advance time, and tick the named nodes (default: all) if they are due.
+    wait MS               Advance time without ticking any node.
+    deliver [A>B|>B|A>] [Kind] [count=N] [keep]     Deliver in order. ``keep`` retains a duplicate.
+    drop    [A>B|>B|A>] [Kind] [count=N]            Discard messages.
+    hold    [A>B|>B|A>] [Kind] [count=N]            Delay messages until ``release``.
+    cut A B ...           Partition these nodes from the others until ``mend``.
+    cut A-B ...           Cut only the link between A and B.
+    persist ID [count=N]  Make pending writes durable.
+    stall ID              From now on, only ``persist`` makes the node's writes durable.
+    settle [MS]           Deliver and persist everything for some time, without output.
+    propose ID X ...      Propose batches named X. X*N is a batch of N bytes.
+    seal ID X / read ID R / transfer ID TO / gone ID PEER / space ID full|free
+    snapshot ID / install A>B / lost A>B      Create, transfer or lose a snapshot.
+    crash ID [keep=N]     Crash the node after N of its pending writes have reached the disk.
+    restart ID [rotten=I,J] [forgets=I] [loses=I]
+                          ``rotten`` corrupts entries. ``forgets`` loses the promises and the log
+                          from index I on. ``loses`` loses that part of the log undetected.
     log ID ... / status [ID ...]
+
+To update the expected output:
 
     python -m tests.consensus.core.scripts --rewrite [file ...]
 """

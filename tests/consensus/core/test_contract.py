@@ -1,4 +1,4 @@
-"""The contract's own values."""
+"""Tests for the value types of the consensus core interface."""
 
 from waypost._consensus.core.contract import NO_SNAPSHOT, Boot, Core, HardState
 from waypost._consensus.core.solo import SoloCore

@@ -1,4 +1,4 @@
-"""What both replicated cores promise at their surface, beyond the scripts."""
+"""Interface tests for the Raft and Paxos cores that the scripts do not cover."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""How long a silence is borne."""
+"""Tests for the adaptive election timeout."""
 
 from hypothesis import given
 from hypothesis import strategies as st

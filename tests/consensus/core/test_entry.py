@@ -1,4 +1,4 @@
-"""The entry frame: what is written is read back, and nothing else is ever believed."""
+"""Log entry frames round-trip, and corrupt frames are rejected."""
 
 import struct
 import zlib

@@ -1,4 +1,4 @@
-"""A core that decides nothing keeps the contract all the same; see also the walks of members."""
+"""Tests for the core that follows an external log, such as etcd."""
 
 import pytest
 

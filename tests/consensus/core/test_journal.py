@@ -1,4 +1,4 @@
-"""The stream of writes, and the gate."""
+"""Tests for the journal, which batches disk writes and holds messages until they are safe."""
 
 from waypost._consensus.core.contract import NO_SNAPSHOT, Ballot, HardState
 from waypost._consensus.core.entry import KIND_BATCH, encode

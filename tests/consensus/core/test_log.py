@@ -1,4 +1,4 @@
-"""The log in memory."""
+"""Tests for the in-memory log."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""What a leader knows of one peer."""
+"""Tests for the replication progress that a leader tracks for each peer."""
 
 from waypost._consensus.core.progress import Progress
 

@@ -1,4 +1,4 @@
-"""Majorities, and how far they have come."""
+"""Tests for quorum sizes and for the highest value that a quorum has reached."""
 
 from itertools import combinations
 

@@ -1,4 +1,4 @@
-"""Rounds, questions and freshness."""
+"""Tests for linearizable read rounds and freshness tracking."""
 
 from waypost._consensus.core.contract import Ballot, Boot, SnapshotMeta
 from waypost._consensus.core.entry import KIND_BATCH

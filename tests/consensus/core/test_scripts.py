@@ -1,4 +1,4 @@
-"""Every script says what it said when it was last read by somebody; ``scripts`` tells the rest."""
+"""Run every consensus script and compare its output. See ``scripts`` for the language."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A cluster of one keeps the contract: nothing is told that a power loss could take back."""
+"""The single-node core acknowledges only writes that would survive a power loss."""
 
 import hypothesis.strategies as st
 import pytest

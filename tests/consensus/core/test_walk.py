@@ -1,4 +1,4 @@
-"""Short walks of both engines; ``walk`` itself goes on for as long as one likes."""
+"""Short random walks of both engines. Run the ``walk`` module for longer ones."""
 
 import pytest
 

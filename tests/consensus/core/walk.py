@@ -1,8 +1,9 @@
-"""Random walks of a cluster of cores, and an omniscient checker.
+"""Random walks over a cluster of consensus cores, with a global invariant checker.
 
-Any order of messages, loss, duplication, cut links, crashes with any prefix of the writes under way
-kept, clocks that restart at random, snapshots, transfers, full disks, rotten entries, one disk that
-is suspect.  Then everything heals, and everything must come to an end.
+A walk reorders, drops and duplicates messages, cuts links, and crashes nodes with any prefix of
+their pending writes. It also includes clocks that restart at random values, snapshots, leadership
+transfers, full disks, corrupt entries and one disk that may have lost data. Finally, all faults are
+healed and every operation must complete.
 
     python -m tests.consensus.core.walk --engine raft --seconds 60 [--seed 7]
 """

@@ -1,8 +1,8 @@
-"""A few members in a box: virtual time, a network under the test's hand, disks that lose a suffix.
+"""A simulated cluster of members, with virtual time and a network that the test controls.
 
-Every write is on its disk's queue until the test makes it durable; a crash keeps any prefix of what
-is queued, whole writes only (D3).  What each node's state machine was given is kept, and compared
-with what every other was given: one log there is.
+Each write stays queued until the test makes it durable. A crash keeps any prefix of the queue, and
+never a partial write (driver guarantee D3). The entries applied by each node are recorded and
+compared, to check that all nodes share one log.
 """
 
 import random

@@ -1,9 +1,9 @@
-"""A change of epochs with one fault at every step of it, and, at length, with two.
+"""Inject one or two faults at every step of an epoch change.
 
-A systematic search instead of a random one (compare Emmi, Qadeer and Rakamaric, "Delay-bounded
-scheduling", POPL 2011): the schedule is fixed but for at most one, or two, deviations, and each
-kind of deviation is tried at each step.  The tests try a sample of the pairs; this tries them all,
-or one in N, which takes hours, or not:
+This search is systematic rather than random (see Emmi, Qadeer and Rakamaric, "Delay-bounded
+scheduling", POPL 2011). The schedule is fixed except for one or two deviations, and each kind of
+deviation is tried at each step. The tests try a sample of the pairs. Run as a program, this module
+tries all pairs, which takes hours, or one in N:
 
     python -m tests.consensus.epochs.every_fault [--one-in N]
 """

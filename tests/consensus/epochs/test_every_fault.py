@@ -1,4 +1,4 @@
-"""A change of epochs with a fault at every step, and with two at many: see ``every_fault``."""
+"""Test epoch changes with every single fault and a sample of pairs. See ``every_fault``."""
 
 from collections.abc import Sequence
 

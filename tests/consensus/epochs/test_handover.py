@@ -1,4 +1,4 @@
-"""What a walk seldom meets: one script for each, over the real cores."""
+"""Tests for rare cases in the handover between epochs that random walks seldom reach."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""A member over all epochs: what it hands out is one log, and every token is answered once."""
+"""A member delivers one continuous log across epochs, and completes each request once."""
 
 import msgspec
 import pytest

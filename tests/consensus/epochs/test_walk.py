@@ -1,4 +1,4 @@
-"""Members walk at random over epochs and engines; see ``walk`` for what is looked at."""
+"""Short random walks across epochs and engines. See ``walk`` for the invariants."""
 
 import pytest
 from tests.consensus.epochs.walk import Walk

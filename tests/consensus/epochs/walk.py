@@ -1,13 +1,16 @@
-"""A random walk over members: epochs, engines, crashes, losses; then healing, and a close look.
+"""Random walks over cluster members, with epoch changes, engine changes, crashes and message loss.
 
-``python -m tests.consensus.epochs.walk --seconds 60 [--seed N]`` walks for longer than a test
-should; a seed
-that fails is printed, and fails again.
+For a longer run than the tests make, use ``python -m tests.consensus.epochs.walk --seconds 60
+[--seed N]``. A failing seed is printed, and reproduces the failure.
 
-Invariants (compare the module of members): one entry per index, the same at every node, without
-holes; nothing acknowledged is lost; nothing after the first committed Seal of an epoch is part of
-it; one leader per ballot; a read is no older than what was acknowledged when it began; and, once
-faults stop, the newest epoch starts everywhere it is named, gets a leader and commits.
+The walk checks these invariants:
+
+- All nodes have the same entry at each index, and the log has no gaps.
+- No acknowledged entry is lost.
+- An epoch contains no entries after its first committed seal (the entry that ends the epoch).
+- Each ballot has at most one leader.
+- A read sees every write that was acknowledged before the read began.
+- Once faults stop, the newest epoch starts on all its members, elects a leader and commits.
 """
 
 import argparse

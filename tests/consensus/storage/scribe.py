@@ -1,4 +1,4 @@
-"""A core that makes writes and remembers, after each one, what the log then is."""
+"""A fake core that generates writes and records the expected log after each one."""
 
 import random
 from collections.abc import Callable

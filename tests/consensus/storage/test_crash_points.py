@@ -1,8 +1,9 @@
-"""The power goes before every single call to the disk: nothing acknowledged is ever lost.
+"""No acknowledged write is lost, no matter at which disk operation the power fails.
 
-One run appends, cuts, rotates, marks, takes snapshots and drops segments.  It is repeated with the
-power going one call later each time, under several ways in which unsynced sectors and names are
-kept, lost or torn; then the log is recovered, checked, used, and recovered again.
+The workload appends, truncates, rotates segments, writes markers, takes snapshots and drops
+segments. Each repetition cuts the power one operation later, under several policies for keeping,
+losing or tearing unsynced sectors and file names. The log is then recovered, checked, used and
+recovered again.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""The real disk does what the verbs say, and belongs to one process."""
+"""Tests for the real disk's operations and its exclusive lock."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""The epoch of a node outlives segments, snapshots and damage, or its loss is known."""
+"""The stored epoch survives rotation, snapshots and corruption, or its loss is detected."""
 
 import shutil
 import zlib

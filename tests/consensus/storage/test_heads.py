@@ -1,4 +1,4 @@
-"""A segment says whose it is, from whichever of its two copies is whole."""
+"""Tests for segment headers, which can be read from either of their two copies."""
 
 import zlib
 

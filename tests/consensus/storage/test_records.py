@@ -1,4 +1,4 @@
-"""The byte layout: what is written is read back, and no bytes are taken for more than they are."""
+"""Log records round-trip through their byte layout, and invalid bytes are rejected."""
 
 import msgspec
 import pytest

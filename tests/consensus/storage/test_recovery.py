@@ -1,7 +1,7 @@
-"""The decision table, one test for each row and column.
+"""Tests for log recovery, with one test for each cell of its decision table.
 
-Everywhere: three synced batches, then damage to the last (beyond the watermark: nothing written
-after it says that it was durable) or to an earlier one (below it).
+Each test writes three synced batches and then corrupts one. The last batch is beyond the watermark,
+which means that no later write records it as durable. The earlier batches are below the watermark.
 """
 
 import pytest

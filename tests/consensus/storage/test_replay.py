@@ -1,4 +1,4 @@
-"""What the log is when frames in the middle of it are lost: nothing replaced is ever trusted."""
+"""When frames in the middle of the log are lost, replay never trusts an overwritten entry."""
 
 import pytest
 from tests.consensus.storage.scribe import Scribe, frames, opened, payload, segments

@@ -1,4 +1,4 @@
-"""A start takes the directory as it is, or says what is wrong with it and what to do."""
+"""Opening a data directory either succeeds, or reports the problem and how to fix it."""
 
 import tracemalloc
 import zlib

@@ -1,4 +1,4 @@
-"""Segments are reserved before they are used: a full disk shows early, and never in a batch."""
+"""Segments are preallocated, so a full disk is detected early and never during a batch."""
 
 import contextlib
 import errno

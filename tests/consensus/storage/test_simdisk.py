@@ -1,4 +1,4 @@
-"""The simulated disk loses exactly what a real one may lose, and always the same for one seed."""
+"""The simulated disk is deterministic, and loses only data that a real disk could lose."""
 
 import errno
 import random

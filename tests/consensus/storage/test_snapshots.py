@@ -1,4 +1,4 @@
-"""A snapshot counts when it is durable and was read back; two are kept, and rot is stepped over."""
+"""Tests for writing, verifying and retaining snapshots, and for skipping corrupt ones."""
 
 import errno
 import hashlib

@@ -1,4 +1,4 @@
-"""The log as the node uses it: one batch and one sync for many writes, and no lie about any."""
+"""Tests for the write-ahead log's interface, including batching and durability reporting."""
 
 import random
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""What the page on the format says is so: its examples run, and its offsets are the code's."""
+"""Check the examples and offsets in the log format documentation against the code."""
 
 import re
 import struct

@@ -1,4 +1,4 @@
-"""The log against a plain list, under any order of writes, crashes, full disks and snapshots."""
+"""Compare the log with a list model under random writes, crashes, full disks and snapshots."""
 
 import errno
 import random

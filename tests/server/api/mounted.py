@@ -1,4 +1,4 @@
-"""A registry in memory with all its doors, asked at one that shares the HTTP port."""
+"""An in-memory registry and a client for the APIs that share its HTTP port."""
 
 import time
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,8 @@
-"""What the token of ``pay`` can do to ``orders``, by every operation of every door over HTTP.
+"""The token of ``pay`` cannot read or change ``orders`` through any operation served over HTTP.
 
-Every operation stands here with a request that reaches for ``orders``: a new one without it fails
-the first test.  An admin makes the same request, too, to show that it would have done something.
+This module has a request that targets ``orders`` for every operation. The first test fails if a new
+operation lacks one. Each request is also sent as an admin, to show that it would have had an
+effect.
 """
 
 import asyncio
@@ -251,7 +252,7 @@ BELOW = {"http": "", "consul": "/v1/", "eureka": "/eureka/", "prometheus": ""}
 
 
 def operations(api: str, server: Mounted) -> Iterator[str]:
-    """All that a door serves."""
+    """Yield all operations that an API serves."""
     if api == "http":
         one = "/api/v1/services/{service}/instances/{id}"
         for each in OPERATIONS:

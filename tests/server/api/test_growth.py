@@ -1,6 +1,6 @@
-"""What one request costs does not grow with the registry, and a long one holds up nobody.
+"""The cost of a request does not grow with the registry, and large responses block no client.
 
-Counted are calls of functions, not milliseconds: they are the same on every machine.
+The tests count function calls instead of time, so the results are the same on every machine.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The history says by which door a change came, and why it was made."""
+"""The history records the API and the reason of each change."""
 
 from benchmarks.operations import INFO, INFO_REST
 from tests.server.api.mounted import Mounted

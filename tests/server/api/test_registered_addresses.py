@@ -1,8 +1,8 @@
-"""No client makes a node connect to somebody else, by whatever it registers at any door.
+"""No client can make a node connect to a third party by registering its address, in any API.
 
-Each attack is first made on a registry that listens on loopback alone, where it succeeds: its
-clients are programs on the same machine, and could connect there themselves.  ``127.0.0.2`` is the
-third party, because a client on this machine is only known to be at ``127.0.0.1``.
+Each attack first runs against a registry that listens only on loopback. It succeeds there, because
+local clients could connect to the target themselves. ``127.0.0.2`` acts as the third party, because
+a local client's verified address is only ``127.0.0.1``.
 """
 
 import asyncio

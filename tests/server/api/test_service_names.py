@@ -1,4 +1,4 @@
-"""A service is found by its name in any case, at every door, and shown as it was registered."""
+"""Every API matches service names case-insensitively, and preserves their registered case."""
 
 import pytest
 from tests.server.api.mounted import Mounted

@@ -1,4 +1,4 @@
-"""A catalog with a log in front of it: give it commands, it numbers the entries."""
+"""A helper that applies commands to a catalog as consecutive log entries."""
 
 from waypost._protocol.commands import (
     Attach,

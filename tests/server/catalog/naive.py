@@ -1,6 +1,6 @@
-"""What the catalog should do, said a second time: slowly, obviously, and sharing none of its code.
+"""A slow, simple reference implementation of the catalog that shares none of its code.
 
-One flat list of dicts, searched from its start; fractions for the eviction rate; nothing shared.
+It scans one flat list of dicts, computes the eviction rate with fractions, and shares no values.
 """
 
 from fractions import Fraction

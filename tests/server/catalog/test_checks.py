@@ -1,4 +1,4 @@
-"""Checks and nodes in the catalog."""
+"""Tests for health checks and nodes in the catalog."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""A write has its effect once, however often it comes; and what is kept for that is bounded."""
+"""A repeated write takes effect only once, and the deduplication state is bounded."""
 
 from bisect import insort
 

@@ -1,4 +1,4 @@
-"""Identities in the catalog: the log has the last word on who may do what."""
+"""Tests for identities in the catalog, which checks permissions again when applying a write."""
 
 from tests.server.catalog.feed import Feed, instance
 

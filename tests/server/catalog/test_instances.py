@@ -1,4 +1,4 @@
-"""Registrations that bring their checks."""
+"""Tests for registrations that include health checks."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Keys, holders, transactions and events, entry by entry."""
+"""Tests for the commands on keys, lock sessions, transactions and events."""
 
 from typing import Any
 

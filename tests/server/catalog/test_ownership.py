@@ -1,4 +1,4 @@
-"""What identities own: the table agrees with the catalog, whatever is written."""
+"""The ownership table stays consistent with the catalog under arbitrary writes."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Who may do what: every command and every request, against every grant."""
+"""Check every command and every request against every kind of grant."""
 
 import re
 from typing import Any, get_args

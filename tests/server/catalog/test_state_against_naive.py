@@ -1,4 +1,4 @@
-"""The catalog and a slow second implementation of it, given the same entries."""
+"""Apply the same entries to the catalog and to a reference implementation, and compare them."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -1,4 +1,4 @@
-"""Transactions on nodes, services and checks: all or nothing, by the commands that there are."""
+"""Transactions on nodes, services and checks are atomic, and match the individual commands."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""What the log decides about invites and the keys of nodes."""
+"""Tests for the commands that manage invites and node keys."""
 
 from waypost._protocol.commands import (
     AdmitNode,

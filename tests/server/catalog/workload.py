@@ -1,4 +1,4 @@
-"""Entries as a busy cluster has them, from a seed."""
+"""Generate the log entries of a busy cluster from a random seed."""
 
 import random
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Nodes in this process, each started as its operator would start it."""
+"""Helpers that run in-process nodes with the settings that an operator would use."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""How clients move between nodes that report their numbers to each other, step by step."""
+"""Simulate how nodes exchange their client counts and rebalance clients."""
 
 from waypost._server.cluster.client_rebalance import QUIET_NS, ClientRebalance
 

@@ -1,4 +1,4 @@
-"""Nodes that join a cluster after it was recovered or restored from a snapshot."""
+"""Tests for joining a cluster that was recovered or restored from a snapshot."""
 
 import shutil
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Data directories that commit b9afa33 wrote are still opened, and keep their contents."""
+"""Data directories written by commit b9afa33 can still be opened without losing data."""
 
 import shutil
 from pathlib import Path

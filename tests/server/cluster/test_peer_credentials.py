@@ -1,4 +1,4 @@
-"""A cluster with a secret: its nodes find each other by it, and strangers hear nothing."""
+"""Nodes authenticate with the cluster secret, and reveal nothing to unauthenticated peers."""
 
 import asyncio
 import ssl

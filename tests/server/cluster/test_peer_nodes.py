@@ -1,4 +1,4 @@
-"""Whole nodes in one process, on real disks and loopback: what they do apart from the log."""
+"""Tests for in-process clusters that use real disks and loopback connections."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -1,4 +1,4 @@
-"""A registry that has to be secured is so before anybody can use it."""
+"""A registry that is configured to be secure accepts no request until it has been secured."""
 
 import asyncio
 from pathlib import Path

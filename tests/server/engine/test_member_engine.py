@@ -1,4 +1,4 @@
-"""A node on a simulated disk keeps what it acknowledged, and reports its failures."""
+"""A node on a simulated disk retains acknowledged writes, and reports disk failures."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""A certificate that the registry has not made, in two files, as a user brings his own."""
+"""Write a certificate and key file pair, as a user with an external CA would provide."""
 
 import datetime
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What nodes prove to each other with a secret that they share, and what without."""
+"""Tests for authentication between nodes, with and without a shared secret."""
 
 import asyncio
 import ssl

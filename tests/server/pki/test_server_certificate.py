@@ -1,4 +1,4 @@
-"""The certificate of the doors: who accepts it, and when connections are shown another one."""
+"""Tests for validating and renewing the TLS certificate that the APIs present."""
 
 import contextlib
 import ssl

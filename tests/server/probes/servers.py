@@ -1,4 +1,4 @@
-"""Targets for health checks, some of which misbehave."""
+"""Target servers for health checks, including servers that misbehave."""
 
 import asyncio
 import socket

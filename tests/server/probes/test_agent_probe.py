@@ -1,4 +1,4 @@
-"""Checks that are calls of MCP.  The SDKs' real servers are checked in ``tests/system/deploy``."""
+"""Tests for MCP health checks. ``tests/system/deploy`` covers the real SDK servers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which node runs a check, in particular one of a target on ``localhost``."""
+"""Tests for assigning checks to nodes, especially checks of ``localhost`` targets."""
 
 import socket
 from collections import Counter

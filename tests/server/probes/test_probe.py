@@ -1,4 +1,4 @@
-"""One probe, against targets that behave and targets that do not."""
+"""Tests for a single probe against healthy and misbehaving targets."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""When checks are run and what follows from their results: one node with real targets."""
+"""Tests for scheduling checks and applying their results, on one node with real targets."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""When a check is probed, with every delay drawn, and when its status changes."""
+"""Tests for probe timing under any jitter, and for the thresholds of status changes."""
 
 from hypothesis import given
 from hypothesis import strategies as st

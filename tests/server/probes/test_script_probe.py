@@ -1,4 +1,4 @@
-"""Programs as health checks, some of which misbehave."""
+"""Tests for script health checks, including scripts that misbehave."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""An overloaded node refuses lists first and deregistrations last."""
+"""An overloaded node rejects list requests first and deregistrations last."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The audit trail: what is in it, once each, and on every node alike."""
+"""The audit trail records each change exactly once, and is identical on every node."""
 
 import contextlib
 import json

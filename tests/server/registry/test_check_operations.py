@@ -1,4 +1,4 @@
-"""The verbs on checks and nodes."""
+"""Tests for the registry's operations on health checks and nodes."""
 
 from collections.abc import AsyncIterator, Sequence
 

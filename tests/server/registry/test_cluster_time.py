@@ -1,4 +1,4 @@
-"""Cluster time continues from the log, by the clock of the present leader."""
+"""Cluster time resumes from the log, and advances with the current leader's clock."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""The history as people ask for it."""
+"""Tests for history queries."""
 
 from datetime import UTC, datetime
 

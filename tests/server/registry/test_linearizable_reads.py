@@ -1,4 +1,4 @@
-"""The rounds of linearizable reads, with a log that answers when the test wants it to."""
+"""Tests for batching linearizable reads into rounds, using a log that the test controls."""
 
 import asyncio
 from collections.abc import AsyncIterator

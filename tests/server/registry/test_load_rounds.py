@@ -1,4 +1,4 @@
-"""Load takes a bounded share of a node."""
+"""Processing load reports uses a bounded share of a node's capacity."""
 
 from tests.integrations.replicas import until
 

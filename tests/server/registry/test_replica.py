@@ -1,4 +1,4 @@
-"""Every offered write is answered once, by its position, in the order of the log."""
+"""Every submitted write gets exactly one response, in log order."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""Watchers see every change once and in order; slow ones see the latest state."""
+"""Watchers receive every change once and in order, and slow watchers get the latest state."""
 
 import asyncio
 

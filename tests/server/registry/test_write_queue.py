@@ -1,4 +1,4 @@
-"""What happens to writes that the log refuses, and to those that other nodes forward."""
+"""Tests for writes that the log rejects, and for writes forwarded by other nodes."""
 
 from collections.abc import Callable
 

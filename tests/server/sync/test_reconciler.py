@@ -1,4 +1,4 @@
-"""The reconciler against models of registries, each of which stores what its real scheme would."""
+"""Test the reconciler against fake registries that store the same data as the real backends."""
 
 from itertools import count, permutations
 from random import Random

@@ -1,4 +1,4 @@
-"""To which addresses a node connects because somebody registered them."""
+"""Tests for the rules that limit which registered addresses a node may connect to."""
 
 import asyncio
 import socket

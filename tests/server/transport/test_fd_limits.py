@@ -1,4 +1,4 @@
-"""How many files a process may have open, and who gets none."""
+"""Tests for raising the open-file limit, and for rejecting clients near the limit."""
 
 import logging
 import resource

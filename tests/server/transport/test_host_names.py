@@ -1,4 +1,4 @@
-"""Looking up names that providers advertise, also where no name server answers."""
+"""Tests for resolving the host names of providers, including with an unresponsive resolver."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Histories for the tests of the checkers: linearizable ones, made from an order."""
+"""Generate linearizable histories from a known order, for testing the checkers."""
 
 import random
 from collections.abc import Hashable

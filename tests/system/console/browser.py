@@ -1,4 +1,4 @@
-"""The system's Chromium, and the demo for it to look at."""
+"""Helpers that start the system's Chromium and a demo cluster for it to display."""
 
 import re
 import shutil

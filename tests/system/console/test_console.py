@@ -1,4 +1,4 @@
-"""The console in a real browser."""
+"""Tests for the web console in a real browser."""
 
 import re
 from contextlib import ExitStack

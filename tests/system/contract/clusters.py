@@ -1,6 +1,6 @@
-"""A registry of one engine: its nodes in this process, on an event loop and a thread of their own.
+"""An in-process cluster for one engine, with its own thread and event loop.
 
-Tests run on that loop too, by ``run``; blocking code runs beside it.
+``run`` executes async tests on the same loop. Blocking code runs in other threads.
 """
 
 import asyncio
@@ -157,7 +157,7 @@ class Cluster:
         await self.led()
 
     async def begin(self, *names: str) -> None:
-        """Start these, or all; returns when their doors are open, whatever they know by then."""
+        """Start the named nodes, or all. Wait until they listen, but not until they catch up."""
         nodes = {name: self._node(name) for name in names or self.names}
         await asyncio.gather(*(node.start() for node in nodes.values()))
         self.up.update(nodes)

@@ -1,4 +1,4 @@
-"""Two registries for each engine: one that nothing happens to, and one that is knocked about."""
+"""Fixtures with two clusters per engine: a stable one, and one for injecting faults."""
 
 import itertools
 from collections.abc import Iterator

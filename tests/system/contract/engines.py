@@ -1,7 +1,7 @@
-"""The engines that the contract holds for, and all in which they may differ.
+"""The engines that the contract tests run on, and the properties in which they may differ.
 
-What is not told here is the same everywhere.  No test asks which engine it runs on: one that needs
-a property is run ``on`` the engines that have it.
+All other behavior must be the same on every engine. Tests never check which engine they run on. A
+test that needs a property uses ``on`` to select the engines that have it.
 """
 
 from collections.abc import Iterable

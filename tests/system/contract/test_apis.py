@@ -1,4 +1,4 @@
-"""The same registry behind its other doors: HTTP, and the library for blocking code."""
+"""Contract tests for the HTTP API and the blocking client."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What an answer is worth, for each level that can be asked for."""
+"""Contract tests for the guarantees of each consistency level."""
 
 import asyncio
 

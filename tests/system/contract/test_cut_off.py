@@ -1,4 +1,4 @@
-"""A node that hears no majority: it promises nothing, ends nothing, and says how it is."""
+"""A node without quorum confirms no renewals, expires no sessions, and reports its state."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ AHEAD = 1_000
 
 @asynccontextmanager
 async def http_client(cluster: Cluster, name: str) -> AsyncIterator[httpx2.AsyncClient]:
-    """A client of all doors of a node that speak HTTP."""
+    """Return a client for all of a node's HTTP-based APIs."""
     async with cluster.http(name) as api:
         api.base_url = httpx2.URL(f"http://{cluster.up[name].http_address}")
         api.timeout = httpx2.Timeout(None)  # a machine may be busy
@@ -31,7 +31,7 @@ async def http_client(cluster: Cluster, name: str) -> AsyncIterator[httpx2.Async
 
 
 async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[str, str]:
-    """Register by each door something that is to be renewed; tell how, by door."""
+    """Create a lease through each API, and return the renewal request for each API."""
     done = await http.put(
         f"/api/v1/services/{service}/instances/i1",
         json={"host": "127.1.0.1", "port": 1, "ttl": LEASE_S},
@@ -78,7 +78,7 @@ async def incarnations(cluster: Cluster, name: str, service: str) -> dict[str, t
 
 
 async def renewed(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[str, int]:
-    """What each door says to a renewal."""
+    """Send each renewal request, and return the status code for each API."""
 
     async def one(api: str) -> tuple[str, int]:
         method, path = renewals[api].split()

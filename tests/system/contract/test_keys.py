@@ -1,4 +1,4 @@
-"""Keys are kept, and held by one at a time, on every engine and at every node."""
+"""On every engine and node, keys are durable and each lock has at most one holder."""
 
 import asyncio
 import contextlib

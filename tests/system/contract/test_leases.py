@@ -1,4 +1,4 @@
-"""Who lives is known by what is heard of it, and by nothing else."""
+"""Contract tests for leases, which expire only when a provider stops sending heartbeats."""
 
 import asyncio
 import time

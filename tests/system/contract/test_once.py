@@ -1,4 +1,4 @@
-"""A write that is said again is carried out once, wherever and whenever it is said."""
+"""A retried write is applied exactly once, regardless of when and where it is retried."""
 
 import asyncio
 

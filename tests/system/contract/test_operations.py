@@ -1,4 +1,4 @@
-"""What can be asked of a registry, through the client library."""
+"""Contract tests for the operations of the client library."""
 
 import asyncio
 import contextlib

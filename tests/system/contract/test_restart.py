@@ -1,4 +1,4 @@
-"""Nodes stop, crash and come back, one and all."""
+"""Contract tests for stopping, crashing and restarting one node or all nodes."""
 
 import asyncio
 from itertools import count

@@ -1,4 +1,4 @@
-"""What every node says of itself, and of the registry that it belongs to."""
+"""Contract tests for the status that each node reports about itself and its cluster."""
 
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import ELECTING, on

@@ -1,4 +1,4 @@
-"""A watch is a snapshot and then every change, once and in order, whoever serves it."""
+"""On every node, a watch delivers a snapshot and then each change once and in order."""
 
 import asyncio
 import json

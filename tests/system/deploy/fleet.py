@@ -1,4 +1,4 @@
-"""A registry and the replicas of a service as processes, made of what docs/deploy.md says."""
+"""Run a registry and service replicas as processes, using the examples in docs/deploy.md."""
 
 import asyncio
 import os

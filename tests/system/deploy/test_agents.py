@@ -1,4 +1,4 @@
-"""The official SDKs of MCP and A2A, with replicas that are killed."""
+"""Tests for the official MCP and A2A SDKs while replicas are being killed."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""Each rule of deploy/alerts.yml fires in its state, and in no other.
+"""Each rule in deploy/alerts.yml fires in its intended state, and in no other.
 
-A real cluster is brought into one state after the other.  promtool gets what its nodes exported
-before, and then what they export now as if that had lasted for seven minutes.
+The test moves a real cluster through the states. For each state, promtool receives the earlier
+metrics, followed by the current metrics repeated for seven minutes.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The files in deploy/, and the ways to configure ``waypost serve``."""
+"""Tests for the files in deploy/, and for the ways to configure ``waypost serve``."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The servers of docs/deploy.md, as processes."""
+"""Run the application servers in docs/deploy.md as real processes."""
 
 import asyncio
 import json

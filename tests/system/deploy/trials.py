@@ -1,4 +1,4 @@
-"""Restarts and faults under the traffic of real clients, at any length.
+"""Run rolling restarts and inject faults under real client traffic, for a configurable length.
 
 python -m tests.system.deploy.trials [--restarts 100] [--away 60] [SERVER ... | mcp]
 """

@@ -1,1 +1,1 @@
-"""Real processes, real signals, a real disk."""
+"""Tests that use real processes, signals and disks."""

@@ -1,9 +1,9 @@
-"""Whether leaders stay while the machine is busy: a cluster beside CPU hogs, and nobody fails.
+"""Check that a healthy cluster keeps its leader while other programs saturate the CPU.
 
     python -m tests.system.processes.calm --engine raft --seconds 600 --hogs 4 --instances 100000
 
-Every change of leader is one too many: prints how often it happened, and what the nodes said.
-Exit code 1: it happened.
+The program prints the number of leader changes and the related log lines. It exits with code 1 if
+the leader changed at all.
 """
 
 import argparse

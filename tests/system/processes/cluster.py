@@ -1,4 +1,4 @@
-"""A cluster of real processes on loopback, and a client that counts what was acknowledged."""
+"""A cluster of real processes on loopback, and a client that records acknowledged writes."""
 
 import asyncio
 import contextlib
@@ -38,14 +38,14 @@ class NodeProcess:
         self._options = options
         self.process: subprocess.Popen[str] | None = None
         self.http = ""
-        """Where its HTTP door listens, as ``host:port``; known once it is ready."""
+        """The HTTP address as ``host:port``. It is set once the node is ready."""
         self.dns = ""
-        """And its DNS door."""
+        """The DNS address."""
         self.xds = ""
-        """Where its xDS door listens, if it was told to open it."""
+        """The xDS address, if the xDS API is enabled."""
 
     def begin(self) -> None:
-        """Start it; ``wait_ready`` returns when its doors are open."""
+        """Start the process. Call ``wait_ready`` to wait until it is listening."""
         # One node does without the compiled part, so that every cluster is a mixed one.
         environment = os.environ | ({"WAYPOST_PURE": "1"} if self.name == "b" else {})
         command = [*self._at, sys.executable, "-m", "waypost", "serve", "--name", self.name]
@@ -176,7 +176,7 @@ class ClusterProcesses:
                 await asyncio.sleep(0.05)
 
     async def leader_but(self, spared: str) -> NodeProcess:
-        """The one that leads; if that is whose HTTP door is at ``spared``, another is let lead."""
+        """Return the leader. If its HTTP address is ``spared``, transfer leadership first."""
         leader = await self.leader()
         if leader.http == spared:
             await self.transfer_from(leader)

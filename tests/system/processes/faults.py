@@ -1,17 +1,18 @@
-"""Rounds of real faults on a cluster of real processes under load, and what clients saw of them.
+"""Inject faults into a cluster of real processes under load, and report the effect on clients.
 
     python -m tests.system.processes.faults --engine raft --fault kill --rounds 100 [--json]
 
-Prints how long no leader answered (from the last answer before the fault to the first after it,
-over all clients, and for the client that it hit hardest), how many requests failed, and what the
-checkers say of the whole history.  Exit code 1: something was lost, stale, or failed.
+The program prints the outage, from the last response before a fault to the first one after it, both
+across all clients and for the most affected client. It also prints the number of failed requests
+and the result of the history checkers. It exits with code 1 if a write was lost, a read was stale
+or a request failed.
 
-    kill       SIGKILL of the leader; it is started again on its data
-    stop       SIGSTOP of the leader for --seconds
-    partition  the leader is cut off from the other members for --seconds, in network namespaces;
-               every second time from the clients too
-    wipe       a member (every second time the leader) is killed and comes back with an empty disk
-    transfer   leadership is handed over, as planned
+    kill       Kill the leader with SIGKILL, and restart it with its data.
+    stop       Pause the leader with SIGSTOP for --seconds.
+    partition  Isolate the leader from the other members for --seconds, using network namespaces.
+               In every other round, isolate it from the clients too.
+    wipe       Kill a member (the leader in every other round), and restart it with an empty disk.
+    transfer   Transfer leadership gracefully.
 """
 
 import argparse

@@ -1,10 +1,10 @@
-"""A network that can be cut: one namespace for each machine, joined by a bridge in this one.
+"""A network that can be partitioned, with one namespace per machine and a bridge between them.
 
-What is cut is lost without a word, as between real machines: no reset, no refusal, and what was
-sent before is sent again by TCP when it is mended.
+As on a real network, a partition drops packets silently. Connections are neither reset nor refused,
+and TCP retransmits pending data once the partition heals.
 
-``enter`` runs a program in a network namespace of its own first, so that nothing of this is left
-when it ends, and root is only needed where user namespaces are not allowed.
+``enter`` runs a program in its own network namespace, so the whole setup disappears when the
+program exits. Root is required only on systems that do not allow user namespaces.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Programs that the tests start, kill and start again."""
+"""Registry and provider processes that tests can start, kill and restart."""
 
 import json
 import os
@@ -16,7 +16,7 @@ class RegistryProcess:
         self._limit = ["sh", "-c", f'ulimit -n {files_max}; exec "$@"', "sh"] if files_max else []
         self._port = "0"
         self.addresses: dict[str, str] = {}
-        """Of its doors."""
+        """The listening address of each API."""
         self.process: subprocess.Popen[str]
         self.native = ""
 

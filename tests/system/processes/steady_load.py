@@ -1,8 +1,7 @@
-"""Clients at a steady rate, whatever becomes of their requests, and what they saw.
+"""Clients that send requests at a constant rate and record the results.
 
-Each client is the client library's own machinery (its channel, its writes, its questions), asked in
-an open loop: a request that is not answered delays no other one.  What comes of it is a history
-for ``simulator.checkers``.
+Each client uses the internals of the real client library. The load is open-loop, so a slow request
+does not delay later ones. The recorded history is the input for ``simulator.checkers``.
 """
 
 import asyncio

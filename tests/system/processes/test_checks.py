@@ -1,4 +1,4 @@
-"""Health checks in a cluster of real processes: the members share them, and inherit them."""
+"""The members of a real cluster share health checks, and take over those of a failed node."""
 
 import asyncio
 import sys

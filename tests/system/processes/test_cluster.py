@@ -1,4 +1,4 @@
-"""Real processes on real disks: what a cluster promises while its members die, come and go."""
+"""Tests for a cluster of real processes while members crash, join and leave."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator

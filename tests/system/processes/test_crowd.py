@@ -1,4 +1,4 @@
-"""More connections than a process may have files."""
+"""A node survives more incoming connections than its open-file limit allows."""
 
 import socket
 from contextlib import ExitStack

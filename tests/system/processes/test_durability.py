@@ -1,4 +1,4 @@
-"""An acknowledged write is there after a crash; a refused one is not."""
+"""Acknowledged writes survive a crash, and rejected writes are never applied."""
 
 import asyncio
 import random
@@ -85,7 +85,7 @@ class Writer(asyncio.Protocol):
         if self._random.random() < 0.2:
             commands.append(Deregister("durable", "never-was"))
             written.append(("never-was", 0))
-        if self._random.random() < 0.1:  # refused whole, at the door
+        if self._random.random() < 0.1:  # The API rejects this whole write.
             bad = Register(Instance("durable", f"refused-{self._number}", "127.1.0.1", 0))
             body = wire.encode([bad, *commands])
             self._transport.write(encode_frame(wire.WRITE, self._next, body))

@@ -1,4 +1,4 @@
-"""Every watcher sees every change, once and in order; how soon, ``waypost bench`` measures."""
+"""Every watcher receives every change once and in order. ``waypost bench`` measures the delay."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Real faults on real processes, under load: nothing is lost, nothing is stale, nothing fails."""
+"""Faults in real processes under load cause no lost writes, stale reads or failed requests."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Every member tells the same history."""
+"""Every cluster member returns the same history."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A crashed provider disappears fast, and a hiccup of the registry costs nobody a lease."""
+"""A crashed provider is removed quickly, and a brief registry outage expires no leases."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""Load that is reported at one node is known at the others."""
+"""Load that is reported to one node reaches consumers on the other nodes."""
 
 import asyncio
 from pathlib import Path

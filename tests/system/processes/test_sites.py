@@ -1,4 +1,4 @@
-"""Sites of real processes."""
+"""Tests for multiple sites, using real processes."""
 
 import json
 import subprocess

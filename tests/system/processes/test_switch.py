@@ -1,4 +1,4 @@
-"""A live switch of engines under load, over real processes and a real etcd: nobody notices."""
+"""Switching engines under load is invisible to clients, with real processes and a real etcd."""
 
 import asyncio
 import json

@@ -1,9 +1,10 @@
-"""Three nodes, a provider and a victim on five machines: what a check makes the nodes connect to.
+"""Test whether a provider's health checks can make the nodes connect to a third party.
 
     python -m tests.system.processes.third_party DIRECTORY
 
-Prints, as JSON, what the victim was asked and what each check says.  It needs a network namespace
-of its own: ``namespaces.enter`` gives it one.
+Three nodes, a provider and a victim run on five simulated machines. The program prints, as JSON,
+the requests that the victim received and the output of each check. It must run in its own network
+namespace, which ``namespaces.enter`` provides.
 """
 
 import json

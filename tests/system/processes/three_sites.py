@@ -1,10 +1,11 @@
-"""Three sites of real nodes in network namespaces, with 50 ms each way between any two.
+"""Measure three sites of real nodes in network namespaces, with a one-way latency of 50 ms.
 
     python -m tests.system.processes.three_sites [--nodes 3] [--changes 1000] [--cut 60]
 
-It prints what it has measured as JSON.  This program and its callers are at site a.  It writes to
-the other sites over a wire without delay, so a change is timed from before it is written there
-until a consumer here has it.  A cut loses all packets without a word, those of calls included.
+The program prints its results as JSON. It runs at site a, together with its clients. It writes to
+the other sites over a link without latency, so a change is timed from just before the remote write
+until a local consumer receives it. Cutting a link silently drops all packets, including those of
+service calls.
 """
 
 import argparse

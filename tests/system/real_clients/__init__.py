@@ -1,1 +1,1 @@
-"""Each door, asked by the programs that its protocol's users run, as they are."""
+"""Test each API with the unmodified third-party clients of its protocol."""

@@ -1,7 +1,7 @@
-"""Programs that no package of the system has: fetched once, and kept for all runs.
+"""Download programs that have no system package, and cache them across test runs.
 
-A place is named by what is in it, so another version is another place; it appears only when it is
-whole, and one process makes it while the others wait.
+A cache directory is named after its contents, so each version has its own directory. It appears
+only once it is complete. One process fills it while the others wait.
 """
 
 import fcntl

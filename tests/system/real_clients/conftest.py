@@ -9,7 +9,7 @@ from tests.system.real_clients.over_http import Api
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    """Three nodes, all their doors open."""
+    """A three-node cluster with all APIs enabled."""
     processes = ClusterProcesses(tmp_path)
     try:
         yield processes.start()

@@ -1,7 +1,7 @@
-"""What instances live through, in front of whoever looks: five of them, named by their fates.
+"""A lifecycle scenario for any client, with five instances named after the event they undergo.
 
-All that may happen to one happens to some of them at once, because a client that looks every few
-seconds makes each step as long as that.
+The events happen concurrently to different instances. Some clients poll only every few seconds, so
+running the events one by one would be slow.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What the tests of every door do to a registry, by its own HTTP API: at any node that answers."""
+"""Helpers that change a registry through its HTTP API, using any node that responds."""
 
 import contextlib
 import time

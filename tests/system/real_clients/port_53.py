@@ -1,6 +1,7 @@
-"""A cluster whose DNS doors are where every program looks for them: named in ``/etc/resolv.conf``.
+"""A cluster that serves DNS on port 53, at the addresses listed in ``/etc/resolv.conf``.
 
-That needs a network and a file of its own, so what asks there runs as a module, inside.
+This requires a private network and a private copy of that file, so the client code runs as a
+separate module inside new namespaces.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ class Cluster:
         self._resolv_conf.write_text("".join(lines))  # in place: it is mounted
 
     def kill_the_leader(self, spared: str = "") -> None:
-        """Kill it, after it was made the one that is asked first; ``spared`` is an HTTP door."""
+        """Make the leader the first name server and kill it. ``spared`` is an HTTP address."""
         leader = asyncio.run(self.processes.leader_but(spared))
         self.name_servers(leader.name)
         leader.kill()

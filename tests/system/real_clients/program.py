@@ -1,4 +1,4 @@
-"""A program of others, as a process whose log is kept."""
+"""Run a third-party program as a process and capture its log."""
 
 import shutil
 import subprocess

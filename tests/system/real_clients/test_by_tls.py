@@ -1,4 +1,4 @@
-"""Unmodified clients use a secured registry by TLS, each with its token where it has a place."""
+"""Unmodified clients use a secured registry over TLS, with a token if they support one."""
 
 import json
 import subprocess

@@ -1,8 +1,8 @@
-"""What an operator types to secure three machines, with every packet between them recorded.
+"""Secure three simulated machines with an operator's commands, and record all their packets.
 
-    python -m tests.system.security.machines STORY DIRECTORY
+    python -m tests.system.security.machines SCENARIO DIRECTORY
 
-It needs a network namespace of its own: ``namespaces.enter`` gives it one.
+The program must run in its own network namespace, which ``namespaces.enter`` provides.
 """
 
 import contextlib

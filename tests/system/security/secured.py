@@ -1,4 +1,4 @@
-"""One secured node in this process, with all its doors."""
+"""Helpers for a secured in-process node that serves all APIs."""
 
 import contextlib
 import secrets

@@ -1,4 +1,4 @@
-"""One greedy client stops at its limit, and the others are served as before."""
+"""A greedy client is stopped at its limit, and other clients are unaffected."""
 
 import asyncio
 import contextlib

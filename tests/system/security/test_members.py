@@ -1,4 +1,4 @@
-"""How nodes come into a secured cluster, how they leave it, and how its secret changes."""
+"""Tests for joining and leaving a secured cluster, and for rotating its secret."""
 
 import asyncio
 import contextlib

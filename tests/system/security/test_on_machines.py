@@ -1,4 +1,4 @@
-"""The three ways to a secured cluster, on machines of their own; ``machines`` has the steps."""
+"""Test the three ways to secure a cluster on separate machines. See ``machines`` for the steps."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Proxies, the socket, the page and certificates: who is believed, and what he is told."""
+"""Tests for authentication through proxies, the Unix socket, the console and certificates."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The MCP registry API and ARD: who is listed, and how."""
+"""Tests for the server listings of the MCP registry API and ARD."""
 
 from datetime import UTC, datetime
 from pathlib import Path

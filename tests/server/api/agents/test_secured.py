@@ -1,4 +1,4 @@
-"""The agents door of a secured registry."""
+"""Tests for the agents API of a secured registry."""
 
 from tests.server.api.agents.scripted import CLOCK, Scene
 

@@ -1,4 +1,4 @@
-"""An id is a service's own on its node: whose node that is, and what follows."""
+"""Tests for how the Consul agent endpoints scope service ids to a node."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Blocking queries: who is woken, by what, with which index; and that nobody stays behind."""
+"""Tests for the wake-ups, indexes and cleanup of Consul blocking queries."""
 
 import asyncio
 import time

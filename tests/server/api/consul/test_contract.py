@@ -1,4 +1,4 @@
-"""Every endpoint, field by field: Consul's documentation of its HTTP API, version 1.16."""
+"""Check the fields of every endpoint against the HTTP API documentation of Consul 1.16."""
 
 import uuid
 from types import SimpleNamespace

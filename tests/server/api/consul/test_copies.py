@@ -1,4 +1,4 @@
-"""What one registry shows, another takes: and what Consul's newer fields become."""
+"""Tests for copying a catalog through the Consul API, and for Consul's newer fields."""
 
 import pytest
 from tests.server.api.mounted import Mounted, mounted

@@ -1,4 +1,4 @@
-"""A table that is refreshed in pieces misses no change that is made between them."""
+"""A table that is refreshed in chunks misses no change made between two chunks."""
 
 import asyncio
 

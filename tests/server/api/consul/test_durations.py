@@ -1,4 +1,4 @@
-"""Durations as Go's, wherever a client gives one."""
+"""Tests for parsing Go-style durations in Consul requests."""
 
 import pytest
 from tests.server.api.mounted import Mounted

@@ -1,4 +1,4 @@
-"""What is refused, with Consul's codes and words."""
+"""Invalid requests get the same status codes and messages as in Consul."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""``/v1/event``: what was fired is listed, in order, and wakes who waits for it."""
+"""Tests for firing, listing and waiting for events with ``/v1/event``."""
 
 import uuid
 

@@ -1,4 +1,4 @@
-"""Filter expressions, as Consul reads them."""
+"""Tests for Consul filter expressions."""
 
 import contextlib
 import sys

@@ -1,4 +1,4 @@
-"""What holds for every endpoint: routes, methods, errors, headers."""
+"""Tests for the routing, methods, errors and headers that all Consul endpoints share."""
 
 from tests.server.api.mounted import Mounted, mounted
 

@@ -1,4 +1,4 @@
-"""``/v1/kv`` as Consul 1.16 answers, field by field."""
+"""Check the responses of ``/v1/kv`` against the behavior of Consul 1.16."""
 
 import asyncio
 import base64

@@ -1,4 +1,4 @@
-"""Checks that this registry itself performs, as Consul's clients give and see them."""
+"""Tests for health checks that are registered through the Consul API and run by Waypost."""
 
 import asyncio
 import json

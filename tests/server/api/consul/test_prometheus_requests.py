@@ -1,8 +1,8 @@
-"""What Prometheus' ``consul_sd`` sends, as recorded from version 3, and what it needs.
+"""Replay the requests of ``consul_sd``, as recorded from Prometheus 3.
 
-Debian's Prometheus is built without it.  It finds nothing at all without the datacenter in
-``agent/self``, or with an index that is missing or 0; it takes the ill instances too, and labels
-them by their checks.
+Debian builds Prometheus without ``consul_sd``. It discovers nothing if ``agent/self`` lacks the
+datacenter, or if an index is missing or 0. It also lists unhealthy instances, and labels them with
+the status of their checks.
 """
 
 import asyncio

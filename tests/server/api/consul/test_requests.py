@@ -1,4 +1,4 @@
-"""Whatever comes is answered; and whose agent is asked depends on where it comes from."""
+"""Tests for arbitrary requests, and for selecting the agent by the client's address."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 
 
 class AsgiClient:
-    """Asks a door as a server of ASGI does, from an address of its own choice."""
+    """Calls an API through ASGI, with a configurable client address."""
 
     def __init__(self, api: ConsulApi) -> None:
         self.api = api

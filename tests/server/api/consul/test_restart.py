@@ -1,4 +1,4 @@
-"""A registry that is started again on its data goes on with the indexes that it told."""
+"""Consul indexes never decrease when a registry restarts from its data directory."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""``/v1/session`` as Consul 1.16 answers, field by field."""
+"""Check the responses of ``/v1/session`` against the behavior of Consul 1.16."""
 
 import uuid
 from typing import Any

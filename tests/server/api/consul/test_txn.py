@@ -1,4 +1,4 @@
-"""``/v1/txn`` as Consul 1.16 answers."""
+"""Check the responses of ``/v1/txn`` against the behavior of Consul 1.16."""
 
 import base64
 from typing import Any

@@ -1,4 +1,4 @@
-"""``/v1/txn`` on nodes, services and checks, as Consul 1.16 answers."""
+"""Check node, service and check operations in ``/v1/txn`` against Consul 1.16."""
 
 import base64
 from typing import Any

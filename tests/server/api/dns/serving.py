@@ -1,4 +1,4 @@
-"""The door with its sockets, over a real node, and how to ask it."""
+"""Helpers that run the DNS API of a real node and query it over sockets."""
 
 import asyncio
 import socket
@@ -15,7 +15,7 @@ from waypost.model import Instance
 
 
 class World:
-    """A registry and its DNS door."""
+    """A registry and its DNS server."""
 
     def __init__(self, server: Server) -> None:
         self.registry = server.registry

@@ -1,4 +1,4 @@
-"""Whatever arrives: no error, and no reply that another library cannot read."""
+"""Arbitrary input causes no exception, and no reply that another DNS library cannot parse."""
 
 import random
 import struct

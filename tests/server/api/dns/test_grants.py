@@ -1,4 +1,4 @@
-"""What a secured registry tells by DNS, which has no place for a token."""
+"""Tests for the DNS API of a secured registry, where queries cannot carry a token."""
 
 from dnslib import RCODE
 from tests.server.api.dns.serving import World, serving

@@ -1,4 +1,4 @@
-"""What a query may be, by the letter of the RFCs."""
+"""Tests for validating DNS queries according to the RFCs."""
 
 import struct
 

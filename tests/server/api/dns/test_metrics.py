@@ -1,4 +1,4 @@
-"""What the door says of itself in the metrics."""
+"""Tests for the metrics of the DNS API."""
 
 import asyncio
 import socket
@@ -11,7 +11,7 @@ from waypost._server.api.dns.metrics import DnsMetrics
 
 
 def counted(world: World) -> dict[str, float]:
-    """What is above zero, of what the door counts."""
+    """Return the DNS counters that are above zero."""
     return {
         "/".join([metric.name.removeprefix("waypost_dns_"), *labels.values()]): value
         for metric in world.registry.metrics()

@@ -1,4 +1,4 @@
-"""Replies: what is kept, how much fits, and in which order."""
+"""Tests for the caching, truncation and record order of DNS replies."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""A node cannot be made to flood somebody whose address is forged."""
+"""Reply rate limiting prevents amplification attacks with spoofed source addresses."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The door with its sockets, over a real node."""
+"""Tests for the DNS server, using real sockets and a real node."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""What is answered to which name."""
+"""Tests for the answers to each kind of name in the DNS zone."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""A zone over a catalog that a test writes down, asked in bytes and read by another library."""
+"""A DNS zone backed by a fake catalog. Replies are parsed by an independent DNS library."""
 
 import random
 from collections.abc import Mapping
@@ -67,7 +67,7 @@ class Written:
 
 
 class DnsApi:
-    """The door without its sockets."""
+    """The DNS API without its sockets."""
 
     def __init__(self, settings: DnsSettings | None = None, seed: int = 1) -> None:
         self.known = Written()

@@ -1,4 +1,4 @@
-"""Each form of an instance tells the same: JSON, XML, and ours."""
+"""Tests for converting instances between Eureka's JSON and XML and Waypost's own format."""
 
 import re
 import xml.etree.ElementTree as ElementTree

@@ -1,4 +1,4 @@
-"""What was kept of earlier revisions never shows in a later answer."""
+"""Data cached at an earlier revision never appears in a later Eureka response."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A client of Nacos' gRPC that does only what it is told.  It is light, for the benchmark."""
+"""A minimal Nacos gRPC client for tests. It is light enough for the benchmark, too."""
 
 import asyncio
 import struct

@@ -1,4 +1,4 @@
-"""Several writes for one address."""
+"""Tests for conflicting Nacos writes to the same address."""
 
 import asyncio
 

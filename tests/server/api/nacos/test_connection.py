@@ -1,4 +1,4 @@
-"""The gRPC port, with clients that are wrong, slow or silent."""
+"""Tests for the Nacos gRPC port with misbehaving, slow and silent clients."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Naming and configuration over gRPC."""
+"""Tests for the Nacos naming and configuration services over gRPC."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""Naming over HTTP."""
+"""Tests for the Nacos naming service over HTTP."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The door of a secured registry."""
+"""Tests for the Nacos API of a secured registry."""
 
 import ssl
 from unittest.mock import patch

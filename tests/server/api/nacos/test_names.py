@@ -1,4 +1,4 @@
-"""Names and hosts, there and back."""
+"""Tests for converting service names and hosts between Nacos and Waypost."""
 
 import re
 

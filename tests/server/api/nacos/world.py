@@ -1,4 +1,4 @@
-"""A node in this process, whose time a test can move on, and clients of its Nacos door."""
+"""An in-process node with a controllable clock, and clients for its Nacos API."""
 
 import asyncio
 import time

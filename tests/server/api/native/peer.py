@@ -1,4 +1,4 @@
-"""The other side of a native connection, as a test plays it: frame by frame."""
+"""A test client that sends and receives individual native-protocol frames."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Frames, pressure in both directions, and the end of a connection."""
+"""Tests for framing, backpressure and the closing of native connections."""
 
 import asyncio
 import random

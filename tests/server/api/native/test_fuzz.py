@@ -1,9 +1,9 @@
-"""Whatever arrives: no exception reaches the event loop, and everybody else is served on.
+"""Hostile input neither raises in the event loop nor disturbs other clients.
 
-Each case plays some hostile connections against one node while a well-behaved client resolves and
-writes.  Afterwards the node has nothing left of them.  Three kinds of hostility: bytes at random,
-conversations that are valid but for a few changes, and well-formed bodies of the wrong shape.  The
-random cases are seeded; a failure names its seed.
+Each case runs several hostile connections against one node while a normal client resolves and
+writes. Afterward, the node must retain no state for those connections. The input is random bytes,
+valid exchanges with a few mutations, or well-formed bodies of the wrong type. Random cases are
+seeded, and a failure reports its seed.
 """
 
 import asyncio

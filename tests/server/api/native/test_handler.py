@@ -1,4 +1,4 @@
-"""Each request, its answer, and what is said of a wrong one."""
+"""Tests for the response to each kind of native request, including invalid ones."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Identities over native connections: what a token lets its holder do, and when it ends."""
+"""Tests for token permissions and revocation on native connections."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The door opens, finds out who is gone, and closes."""
+"""Tests for starting and stopping the native listener, and for detecting dead clients."""
 
 import asyncio
 import time

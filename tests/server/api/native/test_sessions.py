@@ -1,4 +1,4 @@
-"""Sessions: who keeps an instance registered, and what happens when they fall silent."""
+"""Tests for session ownership of instances, and for session expiry."""
 
 import contextlib
 

@@ -1,4 +1,4 @@
-"""A watch is a snapshot and then every change, once, in order."""
+"""A watch delivers a snapshot, followed by every change exactly once and in order."""
 
 from tests.server.api.native.peer import Peer
 from tests.server.api.native.world import World, opened, until

@@ -1,4 +1,4 @@
-"""A node in memory with its native door open, on a clock that the test moves."""
+"""An in-memory node that serves the native API, with a clock that the test controls."""
 
 import asyncio
 import contextlib
@@ -80,7 +80,7 @@ class Gate:
 
 
 class World:
-    """One node, one door, and the peers that a test connects to it."""
+    """A node, its native listener, and the test clients that are connected to it."""
 
     def __init__(self, history: History | None = None) -> None:
         self.now_ns = 0
@@ -124,7 +124,7 @@ class World:
         return peer
 
     async def advance(self, seconds: float, *, look: bool = False) -> None:
-        """Move the clock, and let the node do what is due (with ``look`` its door, too)."""
+        """Advance the clock and run the node's timers. With ``look``, run the listener's too."""
         self.now_ns += int(seconds * 1e9)
         self.node.tick()
         if look:

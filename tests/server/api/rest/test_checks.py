@@ -1,4 +1,4 @@
-"""Health checks over HTTP."""
+"""Tests for the health check endpoints of the HTTP API."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What goes over a connection, to the byte, with requests as real clients write them."""
+"""Byte-level tests of HTTP connections, using requests as real clients send them."""
 
 import asyncio
 import re

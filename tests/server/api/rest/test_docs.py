@@ -1,4 +1,4 @@
-"""What ``docs/http.md`` shows is what happens."""
+"""Check the examples in docs/http.md against a running node."""
 
 import asyncio
 import os

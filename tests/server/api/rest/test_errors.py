@@ -1,4 +1,4 @@
-"""Whatever is wrong with a request is told as a problem that names the field and the remedy."""
+"""An invalid request gets a problem response that names the field and the fix."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A page whose name points at this machine can neither read nor change what is registered."""
+"""Host header validation prevents DNS rebinding attacks from web pages."""
 
 import pytest
 from tests.server.api.mounted import Mounted, mounted

@@ -1,4 +1,4 @@
-"""HTTPS: who is answered there, and what plain HTTP is for beside it."""
+"""Tests for HTTPS, and for the plain HTTP requests that are still allowed alongside it."""
 
 import asyncio
 import ssl

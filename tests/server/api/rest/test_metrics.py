@@ -1,4 +1,4 @@
-"""Metrics are text that Prometheus reads."""
+"""Tests for the metrics endpoint and its Prometheus text format."""
 
 import math
 import re

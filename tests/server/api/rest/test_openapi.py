@@ -1,4 +1,4 @@
-"""What ``/openapi.json`` says is what is served."""
+"""Check that ``/openapi.json`` matches the behavior of the server."""
 
 import inspect
 from typing import Any, get_type_hints

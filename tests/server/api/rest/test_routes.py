@@ -1,4 +1,4 @@
-"""Each operation, asked over the network."""
+"""Tests for each operation of the HTTP API, over a real connection."""
 
 import asyncio
 import json

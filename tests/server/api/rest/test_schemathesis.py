@@ -1,4 +1,4 @@
-"""Requests made up from ``/openapi.json``, valid and not: no crash, and answers as described."""
+"""Send requests generated from ``/openapi.json``, and check the responses against it."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""The server takes its port, and nothing else that belongs to the program."""
+"""The HTTP server binds its port, and leaves the rest of the host program untouched."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""Watches over HTTP: a snapshot, and then every change, once, in order, at the reader's pace."""
+"""HTTP watches deliver a snapshot and then every change in order, at the reader's pace."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""HTTP while grants are enforced: who is asked for a token, and when what he began ends."""
+"""Tests for HTTP authentication, and for closing streams when access is revoked."""
 
 import asyncio
 from base64 import b64encode

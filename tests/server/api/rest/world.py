@@ -1,4 +1,4 @@
-"""A node in memory with its HTTP door on a port of its own, for one test."""
+"""An in-memory node that serves the HTTP API on its own port, for a single test."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

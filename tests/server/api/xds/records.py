@@ -1,4 +1,4 @@
-"""Records, in few words."""
+"""A shorthand for building instance records in the xDS tests."""
 
 from typing import Any
 

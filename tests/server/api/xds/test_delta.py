@@ -1,4 +1,4 @@
-"""What only the incremental protocol has."""
+"""Tests specific to the incremental (delta) xDS protocol."""
 
 from tests.server.api.xds.world import World
 

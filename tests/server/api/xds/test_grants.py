@@ -1,4 +1,4 @@
-"""What a secured registry tells by xDS, to whom."""
+"""Tests for the resources that each xDS client may see in a secured registry."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What holds for both protocols, whatever crosses whatever on the wire."""
+"""Tests for both xDS protocol variants, including requests and responses that cross."""
 
 import pytest
 from hypothesis import given

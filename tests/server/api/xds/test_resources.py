@@ -1,4 +1,4 @@
-"""What is written by hand is what protobuf's own classes read."""
+"""Check the hand-written xDS encoding against the generated protobuf classes."""
 
 from typing import Any
 

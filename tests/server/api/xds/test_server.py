@@ -1,4 +1,4 @@
-"""The door itself: gRPC on one side, a node on the other."""
+"""Tests for the xDS server, using a real gRPC client and a real node."""
 
 import logging
 import queue
@@ -30,7 +30,7 @@ from waypost.model import Instance
 
 
 class Registry:
-    """A registry with its xDS door open."""
+    """A registry with the xDS API enabled."""
 
     def __init__(self) -> None:
         self._thread = ServerThread(ServerConfig(native_port=0, http_port=None, xds_port=0))

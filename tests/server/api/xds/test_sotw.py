@@ -1,4 +1,4 @@
-"""What only the state of the world has."""
+"""Tests specific to the state-of-the-world xDS protocol."""
 
 import pytest
 from tests.server.api.xds.world import World

@@ -1,4 +1,4 @@
-"""Conversations with real clients, as they were recorded, word by word."""
+"""Replay xDS exchanges that were recorded from real clients."""
 
 from pathlib import Path
 

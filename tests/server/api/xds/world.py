@@ -1,4 +1,4 @@
-"""A source of resources without a registry, and clients that keep what they are told."""
+"""A fake source of xDS resources, and clients that store the resources they receive."""
 
 from collections import deque
 

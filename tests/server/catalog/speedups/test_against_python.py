@@ -1,7 +1,6 @@
-"""The compiled part does what the Python code does, byte for byte, or leaves it to that code.
+"""The C extension either matches the Python code byte for byte, or falls back to it.
 
-``python -m tests.server.catalog.speedups.test_against_python --seconds 60`` goes on with further
-seeds.
+To try more seeds, run ``python -m tests.server.catalog.speedups.test_against_python --seconds 60``.
 """
 
 import gc

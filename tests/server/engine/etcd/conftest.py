@@ -1,4 +1,4 @@
-"""One etcd for a module; each test has a prefix of its own in it."""
+"""Fixtures that start one etcd per module, and give each test its own key prefix."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""The ordered log alone, and one who writes down what it hears."""
+"""Helpers that run the etcd log without a node, and record the entries that it delivers."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""A real etcd for a test: on free ports, in a directory of its own, killed and started at will."""
+"""A real etcd server with its own ports and directory, which tests can kill and restart."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""An epoch in etcd between others: it goes on where one ended, and another one goes on after it."""
+"""An etcd epoch continues the log of the previous epoch, and hands it over to the next."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The ordered log over a real etcd: one order, each entry once, one answer for each token."""
+"""The etcd log delivers each entry once and in one order, and completes each request once."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Who lives, who expires the sessions of who does not, and that only one does."""
+"""Tests for node liveness, and for the single node that expires the sessions of lost nodes."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What becomes of the log when etcd is killed, stopped, cut off or swapped."""
+"""Tests for the log when etcd is killed, paused, unreachable or replaced."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Nodes without a disk over one etcd: one registry, whoever is asked."""
+"""Diskless nodes that share an etcd all serve the same registry."""
 
 import asyncio
 

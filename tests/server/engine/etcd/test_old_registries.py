@@ -1,4 +1,4 @@
-"""What commit b9afa33 put into an etcd is opened, and goes on."""
+"""A registry that commit b9afa33 stored in etcd can still be opened and updated."""
 
 import base64
 import json

@@ -1,4 +1,4 @@
-"""docs/etcd.md: its options exist, and its keys are the ones that are in etcd."""
+"""Check the options and keys in docs/etcd.md against the code and a real etcd."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""TLS, certificates, users and rights: what is right gets in, and what is wrong is told."""
+"""Tests for connecting to etcd with valid and invalid certificates, users and permissions."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""``waypost serve --etcd``: whole processes without a disk, one registry."""
+"""Tests for ``waypost serve --etcd``, using real processes."""
 
 import contextlib
 import json

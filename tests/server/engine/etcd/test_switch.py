@@ -1,4 +1,4 @@
-"""A cluster with disks of its own goes into an etcd and comes back, whatever its nodes do."""
+"""Tests for switching a cluster from local disks to etcd and back, with node failures."""
 
 import asyncio
 from pathlib import Path

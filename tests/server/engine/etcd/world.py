@@ -1,4 +1,4 @@
-"""Nodes over an etcd, in this process, and what they know."""
+"""Helpers that run in-process nodes on etcd and inspect their state."""
 
 import asyncio
 import contextlib

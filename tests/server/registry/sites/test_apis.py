@@ -1,4 +1,4 @@
-"""Every door says the same of other sites, in its own words."""
+"""All APIs report the instances at other sites consistently."""
 
 import asyncio
 import re

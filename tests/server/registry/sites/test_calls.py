@@ -1,4 +1,4 @@
-"""Which hosts of a URL stand for a service at one site."""
+"""Tests for mapping the host of a URL to a service at a specific site."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What the client library gets at a node that watches other sites."""
+"""Tests for the results that the client library gets from a node that watches other sites."""
 
 import asyncio
 import random

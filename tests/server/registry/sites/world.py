@@ -1,4 +1,4 @@
-"""Sites in this process, with links between them that can be cut."""
+"""In-process sites, connected by links that a test can cut."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The application of docs/deploy.md.  It notes each POST, and fails while a file says so."""
+"""The example app of docs/deploy.md. It records each POST, and fails while a flag file exists."""
 
 import os
 

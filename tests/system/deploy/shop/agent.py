@@ -1,4 +1,4 @@
-"""An agent of the official A2A SDK."""
+"""An example agent built with the official A2A SDK."""
 
 import os
 from typing import Any

@@ -1,4 +1,4 @@
-"""A Flask application that calls its own service, and refuses an event loop as Django does."""
+"""A Flask app that calls its own service and, like Django, rejects a running event loop."""
 
 import requests
 from django.utils.asyncio import async_unsafe

@@ -1,4 +1,4 @@
-"""Django, which has no lifespan, beside another port that listens first."""
+"""A Django app, which has no ASGI lifespan, in a process that opens another port first."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer

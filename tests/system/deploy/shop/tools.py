@@ -1,4 +1,4 @@
-"""An MCP server of the official SDK."""
+"""An example MCP server built with the official SDK."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Other people's checks and clients of the lists for agents."""
+"""Test the agent listings with third-party validators and clients."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Programs that take a lock in turns, as processes."""
+"""Processes that compete for a Consul lock."""
 
 import contextlib
 import json

@@ -1,9 +1,10 @@
-"""What Patroni does to be the only primary: its own code for Consul, without a PostgreSQL.
+"""Run Patroni's own Consul code for leader election, without PostgreSQL.
 
-patroni_primary.py NAME HOST:PORT        prints from when to when it would let one run
+    patroni_primary.py NAME HOST:PORT
 
-The loop is that of ``patroni/ha.py``: with the lock, a primary runs on until the watchdog resets
-the machine, 5 s before the TTL is over (``safety_margin``); each renewal puts that off.
+The program prints the time spans during which it would let a primary run. Its loop follows
+``patroni/ha.py``: the lock holder stays primary until the watchdog resets the machine, 5 s
+(``safety_margin``) before the TTL expires. Each renewal postpones the reset.
 """
 
 import json

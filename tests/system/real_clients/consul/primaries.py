@@ -1,9 +1,9 @@
-"""Two that want to be PostgreSQL's primary, by Patroni's own code; one is stopped and resumed.
+"""Check that two Patroni candidates are never both primary while one is paused and resumed.
 
-python -m tests.system.real_clients.consul.primaries --rounds 20
+    python -m tests.system.real_clients.consul.primaries --rounds 20
 
-Each round stops the primary for as long as the other one takes to follow it, which takes what a
-session of Consul's does.  Whoever was stopped believes to be the primary until its watchdog fires.
+Each round pauses the primary until the other candidate takes over, which requires the Consul
+session to expire. The paused candidate considers itself primary until its watchdog fires.
 """
 
 import argparse

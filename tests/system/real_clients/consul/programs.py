@@ -1,4 +1,4 @@
-"""Real clients of Consul, as processes: two libraries for Python, one for Node.js, and Traefik."""
+"""Run real Consul clients as processes: two Python libraries, a Node.js library and Traefik."""
 
 import json
 import shutil

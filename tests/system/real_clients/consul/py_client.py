@@ -1,7 +1,7 @@
-"""A program of py-consul's or python-consul2's users; run by the Python that has one of them.
+"""A client program that runs in an environment with either py-consul or python-consul2.
 
-py_client.py HOST:PORT watch SERVICE    follows a service; tells its passing ids, a line each
-py_client.py HOST:PORT do               does what each line says: [method, arguments, keywords]
+py_client.py HOST:PORT watch SERVICE    Watch a service, and print its passing ids on each change.
+py_client.py HOST:PORT do               Execute input lines of [method, arguments, keywords].
 """
 
 import functools

@@ -1,6 +1,6 @@
-"""Everything that a user of a Python library for Consul does with keys; fails with a traceback.
+"""Exercise the key-value features of a Python Consul library. A failure raises an exception.
 
-py_keys.py HOST:PORT [ttl]       with ttl, waits until a session's lease is over
+py_keys.py HOST:PORT [ttl]       With ``ttl``, also wait for a session to expire.
 """
 
 import base64

@@ -1,6 +1,6 @@
-"""Takes a lock again and again, by py-consul; prints from when to when it had it.
+"""Acquire a lock repeatedly with py-consul, and print the time spans during which it was held.
 
-py_locker.py NAME HOST:PORT...       asks another node when one does not answer
+py_locker.py NAME HOST:PORT...       Fails over to the next address if a node does not respond.
 """
 
 import json

@@ -1,12 +1,11 @@
-"""Many watchers, random changes, nodes that are killed: nobody misses one, no index goes back.
+"""Check that blocking queries miss no change and indexes never decrease while leaders are killed.
 
     python -m tests.system.real_clients.consul.soak --seconds 600 --watchers 200
 
-Every watcher follows one service (one in twenty: the table of all) by blocking queries, at any of
-three nodes, and goes to another one with the index that it has when its own is gone.  Before a
-service changes again, all of its watchers must have been told of the change before: so a wake-up
-that is lost cannot be hidden by the next one.  The leader is killed, and started again, now and
-then.
+Each watcher follows one service with blocking queries, except that one in twenty follows the list
+of all services. When its node is killed, a watcher moves to another of the three nodes and keeps
+its index. A service changes again only after all its watchers have seen the previous change, so a
+later wake-up cannot hide a lost one. The leader is killed and restarted periodically.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Unmodified clients of Consul register, discover, and follow a cluster that loses its leader."""
+"""Unmodified Consul clients register and discover services, and survive a leader failure."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Three nodes, each the agent of its callers: what stays apart, what is shared, what is lost."""
+"""Tests for per-agent and shared state when each of three nodes acts as a Consul agent."""
 
 import asyncio
 import time
@@ -12,7 +12,7 @@ from tests.system.real_clients.over_http import eventually
 
 
 class Agents:
-    """The doors of all nodes."""
+    """A client for the Consul API of any node."""
 
     def __init__(self, cluster: ClusterProcesses) -> None:
         self._cluster = cluster

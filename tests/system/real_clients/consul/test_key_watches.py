@@ -1,4 +1,4 @@
-"""Who follows a key or a prefix by its index alone misses no change, whatever happens to nodes."""
+"""Blocking queries on a key or a prefix miss no change while nodes fail."""
 
 import asyncio
 import contextlib

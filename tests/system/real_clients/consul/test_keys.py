@@ -1,4 +1,4 @@
-"""Unmodified clients of Consul keep keys, hold locks and run transactions."""
+"""Unmodified Consul clients store keys, hold locks and run transactions."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""The short form of ``primaries``: see there for the long one."""
+"""A short run of the Patroni test. Run the ``primaries`` module for a longer one."""
 
 from pathlib import Path
 

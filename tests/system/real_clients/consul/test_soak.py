@@ -1,4 +1,4 @@
-"""The short form of the soak: see ``soak`` for the long one."""
+"""A short run of the soak test. Run the ``soak`` module for a longer one."""
 
 from pathlib import Path
 

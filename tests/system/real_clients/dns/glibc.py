@@ -1,4 +1,4 @@
-"""Run where the network and ``/etc/resolv.conf`` are its own: what libc's resolver makes of us."""
+"""Test glibc's resolver. This program needs a private network and ``/etc/resolv.conf``."""
 
 import socket
 import sys

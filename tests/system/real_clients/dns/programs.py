@@ -1,4 +1,4 @@
-"""The programs of others that ask the DNS door, and what they would call."""
+"""Third-party DNS clients and proxies, and the backends that the proxies forward to."""
 
 import http.client
 import re
@@ -24,7 +24,7 @@ HOSTS = {fate: f"127.0.0.{at}" for at, fate in enumerate(FATES, 2)}
 
 
 class Registry:
-    """A registry in memory with its DNS door; a context manager."""
+    """A context manager that runs an in-memory registry with the DNS API."""
 
     def __init__(self, settings: DnsSettings | None = None, *, dns_port: int = 0) -> None:
         self._thread = ServerThread(

@@ -1,4 +1,4 @@
-"""Run where network and mounts are its own: what systemd-resolved makes of us, beside others."""
+"""Test systemd-resolved. This program needs private network and mount namespaces."""
 
 import re
 import subprocess

@@ -1,6 +1,7 @@
-"""Programs of Debian's unstable distribution, with their libraries, beside the system's own.
+"""Unpack programs and their libraries from Debian unstable, without installing them.
 
-Debian keeps but the latest version there, so none is named here: what was fetched once is kept.
+Debian unstable offers only the latest version of a package, so no version is pinned. Downloads are
+cached.
 """
 
 import subprocess

@@ -1,4 +1,4 @@
-"""dig, kdig and dnsperf, as they are, with one node: what is long, kept, mixed in case, or fast."""
+"""Test long, cached, mixed-case and high-rate queries with unmodified dig, kdig and dnsperf."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""Three nodes, one zone: every node answers, and goes on when the leader is killed."""
+"""All three nodes serve the same DNS zone, and keep serving it when the leader is killed."""
 
 import asyncio
 

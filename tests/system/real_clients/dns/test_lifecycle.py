@@ -1,4 +1,4 @@
-"""dig, kdig, HAProxy, nginx and libc, as they are, follow instances and a cluster."""
+"""Unmodified dig, kdig, HAProxy, nginx and libc follow changes of instances and nodes."""
 
 import subprocess
 import sys
@@ -36,7 +36,7 @@ def test_dig_and_kdig_follow_at_every_node(
 
 
 def proxied(cluster: ClusterProcesses, api: Api, start: Callable[..., Proxy]) -> None:
-    """Have a proxy find what comes and goes, by the DNS doors of all nodes."""
+    """Check that a proxy follows instance changes, using all nodes as DNS servers."""
     resolvers = [node.dns for node in cluster.nodes.values()]
     with Backends() as backends, start(backends.port, *resolvers) as proxy:
         places = {each: {"host": host, "port": backends.port} for each, host in HOSTS.items()}

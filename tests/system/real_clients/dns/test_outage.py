@@ -1,4 +1,4 @@
-"""Proxies that are set up as the page says serve while there is no registry."""
+"""Proxies that use the documented configuration keep serving during a registry outage."""
 
 import contextlib
 import re

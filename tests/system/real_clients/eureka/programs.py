@@ -1,4 +1,4 @@
-"""Real clients of Eureka, as processes that register themselves and tell what they see."""
+"""Run real Eureka clients as processes that register and report the instances they discover."""
 
 import json
 import shutil

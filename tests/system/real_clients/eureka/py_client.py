@@ -1,7 +1,7 @@
-"""A program with py-eureka-client: it registers, discovers, and does what its standard input says.
+"""A py-eureka-client program that registers itself and executes commands from standard input.
 
-Arguments: the servers, its application, its instance id, its port.  Each line of input is answered
-with one line of JSON.
+The arguments are the server URLs, the application name, the instance id and the port. The program
+prints one line of JSON for each line of input.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Clients of Eureka, as they are: they register, discover, and outlive the loss of a leader."""
+"""Unmodified Eureka clients register and discover services, and survive a leader failure."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""What one node was told holds at the others, and when the leader is gone."""
+"""A Eureka write to one node is visible on the others, and survives a leader failure."""
 
 import asyncio
 import itertools
@@ -26,8 +26,8 @@ BODY: dict[str, Any] = {
 }
 
 
-class RequestLog:
-    """The Eureka door of each node."""
+class EurekaClient:
+    """A client for the Eureka API of any node."""
 
     def __init__(self) -> None:
         self._client = httpx2.Client(timeout=10, headers={"accept": "application/json"})
@@ -49,14 +49,14 @@ class RequestLog:
 
 
 @pytest.fixture
-def send_request() -> Iterator[RequestLog]:
-    request = RequestLog()
+def send_request() -> Iterator[EurekaClient]:
+    request = EurekaClient()
     yield request
     request.close()
 
 
 def test_an_override_holds_at_every_node_and_without_the_leader(
-    cluster: ClusterProcesses, api: Api, send_request: RequestLog
+    cluster: ClusterProcesses, api: Api, send_request: EurekaClient
 ) -> None:
     nodes = list(cluster.nodes.values())
     for first, second, third in itertools.permutations(nodes):

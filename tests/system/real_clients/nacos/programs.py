@@ -1,11 +1,13 @@
-"""Nacos' clients, as processes.  Each subscribes to ``shop``, and then obeys lines of input:
+"""Run Nacos clients as processes.
 
-register  register in ``shop`` with its port
-leave     deregister
-find      ask for the instances
-see       only tell what its subscription has told it
+Each client subscribes to the service ``shop``, then executes commands from standard input:
 
-It answers each with "ports" and those of the healthy instances.
+    register  Register an instance of ``shop`` with the client's port.
+    leave     Deregister the instance.
+    find      Query the instances.
+    see       Report the instances received through the subscription, without a query.
+
+After each command, the client prints "ports", followed by the ports of the healthy instances.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""nacos-sdk-python; ``programs.py`` says what each client does."""
+"""A nacos-sdk-python client. See ``programs.py`` for its commands."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Real clients beside the other doors, and at a secured registry."""
+"""Test real Nacos clients together with the other APIs, and against a secured registry."""
 
 import re
 from pathlib import Path

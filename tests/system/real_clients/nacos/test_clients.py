@@ -1,4 +1,4 @@
-"""Nacos' own clients, unmodified, on three nodes."""
+"""Test the unmodified official Nacos clients against a three-node cluster."""
 
 import asyncio
 import time
@@ -73,7 +73,7 @@ def test_a_client_follows_a_service_and_survives_the_leader(
         one.sees(one.port, other.port)
 
         kill_the_leader_with_its_sessions(cluster, api, "shop")
-        api.register("shop", "by-another-door", port=9, zone="west")
+        api.register("shop", "by-another-api", port=9, zone="west")
         one.sees(one.port, other.port, 9)
         other.sees(one.port, other.port, 9)
         other.process.kill()

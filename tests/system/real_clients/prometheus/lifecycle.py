@@ -1,6 +1,7 @@
-"""Run where ``/etc/resolv.conf`` is its own: Prometheus, by all its ways to find us at once.
+"""Run the lifecycle scenario with all Prometheus discovery mechanisms at the same time.
 
-It takes up what was discovered every five seconds, so all its ways look at one life.
+Prometheus applies discovery results only every five seconds, so the mechanisms share one run. This
+program needs a private ``/etc/resolv.conf``.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Debian's Prometheus as a process, and something for it to scrape."""
+"""Run Debian's Prometheus as a process, with targets for it to scrape."""
 
 import json
 import threading

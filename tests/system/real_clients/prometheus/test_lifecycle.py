@@ -1,4 +1,4 @@
-"""Debian's Prometheus, as it is, finds and scrapes instances by each of its ways, at once."""
+"""Debian's Prometheus discovers and scrapes instances through each discovery mechanism."""
 
 from pathlib import Path
 

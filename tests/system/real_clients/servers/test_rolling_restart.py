@@ -1,4 +1,4 @@
-"""Web servers behind ``waypost register``, replaced one after the other while callers go on."""
+"""Test rolling restarts of web servers that run under ``waypost register``, with traffic."""
 
 import asyncio
 import socket

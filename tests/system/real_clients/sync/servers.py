@@ -1,4 +1,4 @@
-"""Real registries, each used as its own providers and consumers do, without the sync's code."""
+"""Run real registries, and access them through their own APIs instead of the sync code."""
 
 import base64
 import json

@@ -1,6 +1,6 @@
-"""Thirty services move to Waypost and back while they are called, as docs/moving-in.md says.
+"""Migrate thirty services to Waypost and back under traffic, following docs/moving-in.md.
 
-Each has one instance and no call is retried, so any gap shows as a failed request.
+Each service has one instance and calls are not retried, so any gap causes a failed request.
 """
 
 import threading

@@ -1,4 +1,4 @@
-"""A sync as its operator meets it: within a cluster, with credentials, and when things go wrong."""
+"""Tests for operating a sync: running it in a cluster, using credentials and handling errors."""
 
 import asyncio
 import json

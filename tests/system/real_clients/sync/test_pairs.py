@@ -1,4 +1,4 @@
-"""Two real registries, both ways at once, through random changes and crashes."""
+"""Test a two-way sync between pairs of real registries, with random changes and crashes."""
 
 import re
 import time

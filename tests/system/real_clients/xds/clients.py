@@ -1,4 +1,4 @@
-"""Real clients of xDS, as processes; each makes calls and tells who answered."""
+"""Run real xDS clients as processes that make calls and report which provider responded."""
 
 import json
 import os

@@ -1,6 +1,6 @@
-"""A gRPC client in Python, as anybody would write it: nothing here knows of Waypost.
+"""An ordinary Python gRPC client that contains no Waypost-specific code.
 
-Reads how many calls to make, a line at a time, and writes who answered each.
+Each input line is a number of calls to make. The program prints the provider that served each call.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Providers that answer with their name, over gRPC and over HTTP."""
+"""Providers that respond with their own name, over gRPC and HTTP."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""What real clients make of weights, zones and names, with one node."""
+"""Test how real xDS clients handle weights, zones and names, using one node."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""A client that moves from one node to another is never told an older state."""
+"""An xDS client that moves to another node never receives an older state."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What real clients see of a service's life, and of the loss of the leader."""
+"""Real xDS clients follow a service through its lifecycle and through a leader failure."""
 
 import asyncio
 from collections.abc import Callable, Iterator
