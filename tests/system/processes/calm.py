@@ -29,7 +29,7 @@ from waypost.model import Instance
 HOG: Final = "while True: pass"
 PER_WRITE: Final = 1_000
 PER_SERVICE: Final = 1_000
-LEADS: Final = "waypost.consensus: epoch"
+ROLE_CHANGE: Final = "waypost.consensus: In epoch"
 
 
 class Calm(msgspec.Struct, frozen=True):
@@ -60,6 +60,7 @@ async def stay_calm(
         await _fill((await cluster.leader()).address, instances)
         before = {node.name: len(_log_lines(node.log)) for node in cluster.nodes.values()}
         leaders = _leaders(cluster)
+        assert leaders, "No leader was found in the logs. Check whether the log format changed."
         with _hogs(hogs):
             load = SteadyLoad(cluster.addresses)
             await load.until_completed(200)
@@ -101,14 +102,13 @@ async def _fill(address: str, instances: int) -> None:
 
 def _log_lines(log: Path) -> list[str]:
     lines = log.read_text(errors="replace").splitlines()
-    return [line for line in lines if LEADS in line or "stalled" in line]
+    return [line for line in lines if ROLE_CHANGE in line or "stalled" in line]
 
 
 def _leaders(cluster: ClusterProcesses) -> set[str]:
-    """Every leader so far: its epoch, round and name."""
+    """Return the epoch, round and name of every leader that the nodes have logged."""
     lines = [line for node in cluster.nodes.values() for line in _log_lines(node.log)]
-    describe_verdict = {line.partition(LEADS)[2] for line in lines if line.endswith(" leads")}
-    return {leader for leader in describe_verdict if not leader.endswith("nobody leads")}
+    return {line.partition(ROLE_CHANGE)[2] for line in lines if "the leader is" in line}
 
 
 @contextlib.contextmanager
