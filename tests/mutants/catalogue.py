@@ -451,8 +451,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "58",
         "a-deposed-leader-calls-its-proposals-lost",
         _C + "pending_proposals",
-        'self.done += [Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]',
-        'self.done += [Done(request_id, "lost", 0, leader) for _, _, request_id in self._orphans]',
+        '[Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]',
+        '[Done(request_id, "lost", 0, leader) for _, _, request_id in self._orphans]',
     ),
     Mutant(
         "59",
@@ -617,7 +617,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "answers-are-given-before-the-entry-is-applied",
         "waypost._consensus.driver",
         "        if step.entries:\n            try:\n",
-        "        for request_id, _ in step.reads:\n            self._machine.caught_up(request_id)\n"
+        "        for request_id, _ in step.reads:\n"
+        "            self._machine.caught_up(request_id)\n"
         "        if step.entries:\n            try:\n",
         ("simulate",),
     ),
@@ -641,8 +642,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "58",
         "what-a-lost-leader-was-sent-is-forgotten",
         "waypost._server.registry.writes.forwarding",
-        "                del self._sent[request_id]\n                self._repeat_or_fail(sent)\n\n",
-        "                del self._sent[request_id]\n\n",
+        "del self._sent[request_id]\n                self._repeat_or_fail(sent)\n\n",
+        "del self._sent[request_id]\n\n",
         ("simulate",),
     ),
     Mutant(
