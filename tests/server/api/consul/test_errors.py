@@ -20,7 +20,7 @@ CHECK = "/v1/agent/check/register"
         (REGISTER, {"Name": "x", "Port": 70000}, 400, "not between 0 and 65535"),
         (REGISTER, {"Name": "x", "Weights": {"Passing": 0}}, 400, "Invalid Weights"),
         (REGISTER, {"Name": "x", "Kind": "connect-proxy"}, 400, "no service mesh"),
-        (REGISTER, {"Name": "x", "Meta": {"k": "v" * 600}}, 400, "Invalid service: meta"),
+        (REGISTER, {"Name": "x", "Meta": {"k": "v" * 600}}, 400, "Invalid service: The metadata"),
         (REGISTER, {"Name": "x", "Check": {"TTL": "10"}}, 400, "missing unit in duration"),
         (REGISTER, {"Name": "x", "Check": {"HTTP": "http://x"}}, 400, "Interval must be > 0"),
         (REGISTER, {"Name": "x", "Check": {"Args": ["id"], "Interval": "1s"}}, 400, "scripts"),
