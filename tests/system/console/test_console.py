@@ -43,11 +43,13 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
 
         main = page.locator("main")
         page.goto(f"{url}#/balancing?service=orders")
-        expect(main).to_contain_text("web called orders, and chose orders-")
+        expect(main).to_contain_text("web called orders and chose orders-")
         page.goto(f"{url}#/cluster")
         expect(main).to_contain_text("Committed after")
         page.get_by_role("button", name="Kill the leader").click()
-        expect(main).to_contain_text(re.compile(r"is gone.*votes for . in term.*has the 2 votes"))
+        expect(main).to_contain_text(
+            re.compile(r"loses contact.*votes for . in term.*with 2 votes")
+        )
         page.get_by_role("button", name="Replay the last election").click()
         expect(main).to_contain_text("Next step")
 
@@ -64,7 +66,7 @@ def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> 
         url, main = f"http://{a.server.http_address}/", page.locator("main")
 
         page.goto(f"{url}#/service?service=orders")
-        expect(main).to_contain_text("Calls go to other sites (1)")
+        expect(main).to_contain_text("Spillover to other sites (1)")
         page.goto(url)
         page.get_by_role("link", name="b", exact=True).click()
         page.get_by_role("link", name="orders").click()
@@ -119,7 +121,7 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
             ] == state
         press(page, "Deregister")
         page.keyboard.press("Enter")
-        expect(page.locator("main")).to_contain_text("It is not registered now")
+        expect(page.locator("main")).to_contain_text("This instance is not currently registered")
         page.goto(f"{origin}/below/#/keys")
         press(page, "New key")
         for key in ("k", "Tab", "v", "Tab", "Enter"):
@@ -138,10 +140,10 @@ def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Pa
             b.kill()
             c.kill()
             page.wait_for_function(
-                "() => document.querySelector('#alarm').innerText.includes('Writes are refused')",
+                "() => document.querySelector('#alarm').innerText.includes('Writes are unavailable')",
                 timeout=3_000,
             )
-            expect(page.locator("#alarm")).to_contain_text("Bring back b, c")
+            expect(page.locator("#alarm")).to_contain_text("Restore b, c")
             expect(page.locator("#alarm")).to_have_css("background-color", "rgb(184, 29, 36)")
     finally:
         cluster.stop()

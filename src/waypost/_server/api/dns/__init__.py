@@ -1,7 +1,7 @@
-"""The DNS door: what every resolver, proxy and libc can ask, over UDP and TCP.
+"""The DNS API, which serves the catalog over UDP and TCP.
 
-Reading order: ``message`` (questions read, records written), ``names`` (what a name asks for),
-``zone`` (what the catalog says to that), ``replies`` (fitted, kept, put in order): all of these
-without a socket.  Then ``datagrams``, ``connection``, ``forwarder`` (names of others, if we are
-told to ask for them), and ``server``, which holds them together.
+The lower layers do no I/O. ``message`` parses queries and encodes records, ``names`` interprets
+query names, ``zone`` looks up the records, and ``replies`` truncates, caches and shuffles the
+replies. ``datagrams`` and ``connection`` implement the transports, ``forwarder`` queries upstream
+servers, and ``server`` ties everything together.
 """

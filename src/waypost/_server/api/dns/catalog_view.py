@@ -1,6 +1,6 @@
-"""The catalog as clients see it: services by name, and machines and services by address.
+"""The catalog lookups that the DNS zone needs, by service name, node name and address.
 
-A registry of more than ``INDEXED_MAX`` instances finds no services by their address.
+Reverse lookups of services are disabled above ``INDEXED_MAX`` instances.
 """
 
 from collections.abc import Mapping
@@ -14,18 +14,23 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Record, resolvable
 
 INDEXED_MAX: Final = 50_000
+"""The largest catalog that is indexed by address.
+
+The index is built synchronously during a query, so a larger catalog would block the event loop for
+too long.
+"""
 
 
 class CatalogView:
-    """The catalog as clients of this door see it."""
+    """The catalog as seen by DNS clients."""
 
     def __init__(self, reads: ReadView, address: str = "") -> None:
-        """``address``: of this node's native port."""
+        """Create a view. ``address`` is this node's native API address."""
         self._address = address
         self._look_at(reads)
 
     def look_at(self, reads: ReadView) -> None:
-        """Show this view from now on, and nothing that was kept of the one before."""
+        """Switch to another read view, discarding all cached data."""
         self.close()
         self._look_at(reads)
 
@@ -34,7 +39,10 @@ class CatalogView:
         self._across = reads.across_sites()
         self._by_address = InstanceIndex(reads, _address_of)
         self._servers: tuple[int, dict[str, str]] = (0, {})
-        """A number that falls with each change of the registry's own nodes, and these nodes."""
+        """A pseudo-revision and the cluster members that it refers to.
+
+        The pseudo-revision decreases on every membership change.
+        """
         self._nodes: tuple[object, dict[bytes, list[str]]] = (None, {})
 
     @property
@@ -43,23 +51,23 @@ class CatalogView:
 
     @property
     def age_ms(self) -> int:
-        """How old it may be."""
+        """The maximum age of the data, in milliseconds."""
         return self._reads.age_ms
 
     @property
     def advertised_host(self) -> str:
-        """Where other nodes reach this one; empty if there are no others."""
+        """The host that this node advertises to its peers, or "" if it has no peers."""
         return split_host_port(dict(self._reads.servers()).get(self._reads.name, ""))[0]
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """The instances of a service, by id; None if it has none."""
+        """Return the instances of a service by id, or None if it is empty or hidden."""
         if self.hides(name):
             return None
         found = self._across.catalog.service(name)
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
 
     def hides(self, name: str) -> bool:
-        """Whether nothing may be told of a service."""
+        """Return True if DNS clients may not see the service."""
         return not self._across.catalog.shows(name)
 
     def awaits_site(self, name: str) -> bool:
@@ -69,22 +77,22 @@ class CatalogView:
         return any(not site.cluster for site in self._across.locate(name).sites)
 
     def service_revision(self, name: str) -> int | None:
-        """The revision of its latest change; None if it has no instance."""
+        """Return the revision of a service's latest change, or None if it is empty or hidden."""
         if self.hides(name):
             return None
         found = self._across.catalog.service_revision(name)
         if found is None and name == OWN_SERVICE:
             members = self._members()
             if members != self._servers[1]:
-                self._servers = self._servers[0] - 1, members  # below every revision
+                self._servers = self._servers[0] - 1, members  # Negative, unlike real revisions.
             return self._servers[0]
         return found
 
     def hosts_of_node(self, name: str) -> list[str]:
-        """The addresses of a machine or of a node of the registry; its name is in lower case.
+        """Return the addresses of a machine or cluster member, given its lowercase name.
 
-        Its registered address comes first.  The addresses of the instances on it, which may be
-        those of containers, stand in only where nothing else is known.
+        A registered node address takes precedence. The addresses of the node's instances are only a
+        fallback, because they may belong to containers.
         """
         reads = self._reads
         written = self._written(name)
@@ -101,14 +109,14 @@ class CatalogView:
         return own or sorted({reads.record(*key).instance.host for key in on_it})
 
     def meta_of_node(self, name: str) -> Mapping[str, str]:
-        """The metadata that was registered for a node."""
+        """Return the metadata of a node."""
         entry = self._reads.catalog.nodes.entries.get(self._written(name))
         if entry is None or not entry.meta:
             return OWN_META if any(name == each.lower() for each in self._members()) else {}
         return entry.meta
 
     def nodes_at(self, address: bytes) -> list[str]:
-        """The machines that were registered with an address, and members of the cluster."""
+        """Return the names of the machines and cluster members that have this address."""
         catalog, members = self._reads.catalog, self._members()
         state = catalog.nodes.revision, members
         if self._nodes[0] != state:
@@ -123,7 +131,7 @@ class CatalogView:
         return self._nodes[1].get(address, [])
 
     def services_at(self, address: bytes) -> list[str]:
-        """The services that have a usable instance on an address, by name."""
+        """Return the names of the services that have a usable instance at this address."""
         if self._reads.catalog.services.instance_count > INDEXED_MAX:
             self.close()
             return []
@@ -136,14 +144,14 @@ class CatalogView:
         self._by_address.close()
 
     def _members(self) -> dict[str, str]:
-        """The nodes of the registry itself, and their native addresses."""
+        """Return the native API addresses of the cluster members, keyed by node name."""
         servers = self._reads.servers()
         if not servers and self._address:
             return {self._reads.name: self._address}
         return dict(servers)
 
     def _written(self, name: str) -> str:
-        """The node's name as it was registered; empty if none is known by that name."""
+        """Return the node's name in its registered letter case, or "" if it is unknown."""
         return max(self._reads.catalog.nodes.spellings(name), default="")
 
 

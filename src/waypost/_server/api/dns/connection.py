@@ -1,7 +1,8 @@
-"""One connection: a client by TCP, whose queries are answered as their answers come (RFC 7766).
+"""DNS over TCP (RFC 7766). Replies to pipelined queries may be sent out of order.
 
-Closed after ``IDLE_S`` of silence.  A client that does not read its answers is not read either,
-and one that comes when ``CONNECTIONS_MAX`` are there, or no file is left for it, is sent away.
+A connection is closed after ``IDLE_S`` without a query, and reading pauses while the client is not
+reading its replies. New connections are rejected above ``CONNECTIONS_MAX``, or when the node is
+short of file descriptors.
 """
 
 import asyncio
@@ -14,13 +15,21 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.transport.fd_limits import Files
 
 IDLE_S: Final = 30.0
+"""The idle timeout. RFC 7766, section 6.2.3 recommends a timeout on the order of seconds."""
 CONNECTIONS_MAX: Final = 1_000
+"""The maximum number of TCP connections.
+
+Most queries use UDP, so a low limit is enough and leaves file descriptors for the other APIs.
+"""
 BATCH: Final = 64
+"""The number of queries handled before yielding to the event loop, so that a pipelining client
+cannot starve the others.
+"""
 _LENGTH: Final = struct.Struct("!H")
 
 
 class DnsConnection(asyncio.Protocol):
-    """One client by TCP."""
+    """The server side of one DNS-over-TCP connection."""
 
     def __init__(
         self,
@@ -58,7 +67,7 @@ class DnsConnection(asyncio.Protocol):
         self._answer_all()
 
     def pause_writing(self) -> None:
-        """The client does not read its answers: its queries wait."""
+        """Stop reading queries, because the client is not reading its replies."""
         self._is_discarding = True
         self._transport.pause_reading()
 
@@ -67,7 +76,7 @@ class DnsConnection(asyncio.Protocol):
         self._answer_all()
 
     def _answer_all(self) -> None:
-        """Answer complete queries, a batch at a time, as long as the client reads the answers."""
+        """Answer a batch of buffered queries, stopping early if the write buffer fills up."""
         if self._transport.is_closing():
             return
         data = self._buffer
@@ -95,7 +104,7 @@ class DnsConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def send(self, reply: bytes) -> None:
-        """Answer one of its queries."""
+        """Send a reply with its length prefix."""
         if not self._transport.is_closing():
             self._counts.by_tcp.count(reply)
             self._transport.write(_LENGTH.pack(len(reply)) + reply)
@@ -104,12 +113,12 @@ class DnsConnection(asyncio.Protocol):
         self._transport.abort()
 
     def _await_more(self) -> None:
-        # A client that neither asks nor reads costs no more than this.
+        # Abort instead of closing, because a client that is not reading would block the flush.
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self.abort)
 
 
 def _query_at(data: bytearray, at: int) -> bytes | None:
-    """The query at that place, or None if it is not complete."""
+    """Return the query at offset ``at``, or None if it is incomplete."""
     if len(data) - at < _LENGTH.size:
         return None
     (length,) = _LENGTH.unpack_from(data, at)

@@ -1,10 +1,11 @@
-"""Queries by UDP: read until there is none, or a batch of them is answered.
+"""DNS over UDP.
 
-One turn of the event loop serves many queries, and never so many that others wait long.  A reply
-that the kernel does not take is dropped, as the network may do with any datagram.
+Each event loop iteration handles up to ``BATCH`` queries. A reply is dropped if the kernel cannot
+send it, which clients treat like any other packet loss.
 
-On a wildcard address a reply leaves from the very address that was asked (RFC 2181, section 4.1):
-on Linux the kernel tells it with each datagram (``IP_PKTINFO``, ip(7); RFC 3542, section 6).
+When bound to a wildcard address, the server must reply from the address that was queried (RFC 2181,
+section 4.1). Linux reports that address with each datagram (``IP_PKTINFO`` in ip(7); RFC 3542,
+section 6).
 """
 
 import functools
@@ -23,26 +24,42 @@ from waypost._server.api.dns.reply_rate import ReplyRate
 log = logging.getLogger("waypost.api.dns")
 
 BATCH: Final = 64
+"""The number of queries handled per event loop iteration.
+
+It amortizes the loop's overhead without starving other work.
+"""
 RECEIVE_BYTES: Final = 4 << 20
+"""The requested socket receive buffer.
+
+It is large enough to queue thousands of queries while the event loop is busy.
+"""
 Address = tuple[Any, ...]
 Source = list[tuple[int, int, bytes]]
-"""Ancillary data that says from which address a reply leaves; empty for the socket's own."""
+"""Ancillary data that sets a reply's source address, or an empty list to use the bound address."""
 Send = Callable[[bytes], None]
 Reply = Callable[[bytes], bytes | Question | Alias | None]
 Elsewhere = Callable[[bytes, Question | Alias, Address, Send], None]
-"""Takes a query, what to ask other servers for it, the client, and how to answer it."""
+"""A callback that forwards a query upstream.
+
+It takes the raw query, the question or alias to resolve, the client's address and a function that
+sends the reply.
+"""
 
 _IP_PKTINFO: Final = 8
 _IPV6_RECVPKTINFO: Final = 49
 _IPV6_PKTINFO: Final = 50
 _INFO_V4: Final = struct.Struct("=i4s4s")
 _ROOM: Final = 64
+"""The buffer size for ancillary data, enough for one IPv4 or IPv6 packet info message."""
 _LOCAL: Final = "127."
-"""Most clients are on the same machine, and never limited: this saves a call for each."""
+"""The prefix of loopback addresses, which are never rate limited.
+
+Most clients are local, so checking the prefix inline saves a function call per reply.
+"""
 
 
 class Datagrams:
-    """One bound socket."""
+    """A bound UDP socket that answers DNS queries."""
 
     def __init__(
         self,
@@ -53,7 +70,7 @@ class Datagrams:
         counts: DnsMetrics,
         rate: ReplyRate,
     ) -> None:
-        """Raises ``OSError`` for an address that is taken."""
+        """Bind the socket. Raise ``OSError`` if the address is in use."""
         self._reply = reply
         self._elsewhere = elsewhere
         self._counts = counts
@@ -76,16 +93,17 @@ class Datagrams:
             raise
 
     def fileno(self) -> int:
-        """For the event loop to watch."""
+        """Return the socket's file descriptor, for ``loop.add_reader``."""
         return self._socket.fileno()
 
     def close(self) -> None:
         self._socket.close()
 
     def on_readable(self) -> None:
-        """Answer the queries that have arrived.
+        """Answer a batch of pending queries.
 
-        The replies leave together, so that a resolver with many of them is woken less often.
+        The replies are sent together at the end, so a resolver with many queries wakes up less
+        often.
         """
         read, reply_to = self._socket.recvfrom, self._reply
         replies: list[tuple[Source, Address, bytes]] = []
@@ -99,8 +117,8 @@ class Datagrams:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
                 break
-            except OSError as error:  # an earlier reply bounced
-                log.debug("a datagram was not read: %s", error)
+            except OSError as error:  # An ICMP error caused by an earlier reply.
+                log.debug("Failed to receive a datagram: %s", error)
                 continue
             reply = reply_to(data)
             if isinstance(reply, bytes):
@@ -122,10 +140,10 @@ class Datagrams:
             else:
                 self._socket.sendto(reply, sender)
         except OSError as error:
-            log.debug("a reply to %s was not sent: %s", sender, error)
+            log.debug("Failed to send a reply to %s: %s", sender, error)
 
     def _allowed(self, sender: Address, reply: bytes) -> bytes:
-        """What its network may be sent of a reply; empty for nothing."""
+        """Apply rate limiting and return the reply to send, or empty bytes to drop it."""
         allowed = self._rate.allowed(sender[0], reply)
         if allowed is not reply:
             self._counts.limited += 1
@@ -133,7 +151,7 @@ class Datagrams:
 
 
 def _source(ancillary: list[tuple[int, int, bytes]]) -> Source:
-    """The address from which a reply has to leave: the one that was asked."""
+    """Build the ancillary data that sends a reply from the query's destination address."""
     for level, kind, value in ancillary:
         if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:
             _, local, _ = _INFO_V4.unpack(value)

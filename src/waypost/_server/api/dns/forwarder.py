@@ -1,14 +1,13 @@
-"""Asks other servers for the names that are not ours, for those who told us to.
+"""Forward queries for names outside the registry's domains to upstream servers.
 
-Each question goes out from a port of its own under an id of its own, and only an answer from the
-server asked, with that id and that question, is one (RFC 5452).  A question that came by TCP is
-asked by TCP.  The servers are asked one after the other, each for ``WAIT_S``; one that cannot say,
-or does not want to, is as good as silent (as for glibc's resolver, ``res_send.c``).
+Each query uses a new source port and a random id. A reply is only accepted if it comes from the
+queried server and matches the id and the question (RFC 5452). Queries received over TCP are
+forwarded over TCP. The servers are tried in order, each for ``WAIT_S``. As in glibc's resolver
+(``res_send.c``), a failure or refusal moves on to the next server.
 
-Where an alias leads to a host of others, its addresses are written anew into our reply.  A reply of
-somebody else is compressed against itself, so its names are read in full first.  Only what leads to
-an address is taken: A, AAAA and CNAME.  A pointer has to lead back (RFC 1035, section 4.1.4), so
-that reading ends.
+When a CNAME points to an external host, the upstream A, AAAA and CNAME records are copied into the
+reply. Their names are decompressed first, because compression pointers are offsets into the
+upstream message. Pointers must point backward (RFC 1035, section 4.1.4), which rules out loops.
 """
 
 import asyncio
@@ -40,14 +39,22 @@ from waypost._server.api.dns.message import (
 _RECORD_TAIL: Final = struct.Struct("!HHIH")
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 WAIT_S: Final = 2.0
+"""The timeout per upstream server.
+
+It allows two servers to be tried within glibc's default client timeout of 5 s.
+"""
 AT_ONCE_MAX: Final = 512
+"""The maximum number of concurrent forwarded queries.
+
+Each uses a socket, so the limit protects the node's file descriptors.
+"""
 _LENGTH: Final = struct.Struct("!H")
 _CODE: Final = 0xF
 _FAILURES: Final = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 
 
 class Forwarder:
-    """The other servers."""
+    """A client for the upstream DNS servers."""
 
     def __init__(self, servers: Sequence[tuple[str, int]]) -> None:
         self._servers = servers
@@ -55,16 +62,16 @@ class Forwarder:
 
     @property
     def is_full(self) -> bool:
-        """Whether so many questions are waiting that no more are accepted."""
+        """True if the limit on concurrent queries has been reached."""
         return self._waiting >= AT_ONCE_MAX
 
     async def forward(
         self, data: bytes, end: int, *, over_tcp: bool, whole: bool = False
     ) -> bytes | None:
-        """Have a query answered, whose question ends at ``end``; None if no server answers.
+        """Forward a query and return the reply, or None if no server responds.
 
-        If all answers are failures, it is the first of them.  ``whole``: what does not fit into a
-        datagram is asked for by TCP.
+        ``end`` is the offset at which the question ends. If every reply is a failure, the first is
+        returned. With ``whole``, a truncated reply is retried over TCP.
         """
         failure: bytes | None = None
         self._waiting += 1
@@ -82,12 +89,12 @@ class Forwarder:
 
 
 def is_cut(reply: bytes) -> bool:
-    """Whether a reply is truncated."""
+    """Return True if the reply has the truncation (TC) flag set."""
     return bool(_flags(reply) & TC)
 
 
 def has_failed(reply: bytes) -> bool:
-    """Whether another server may know more: this one refuses, or only refers to others."""
+    """Return True if the reply is an error or a referral, so the next server should be tried."""
     flags = _flags(reply)
     _, _, _, answers, _, extras = HEADER.unpack_from(reply)
     is_referral = not (flags & (AA | RA | _CODE) or answers or extras)
@@ -110,12 +117,12 @@ async def _forward_to(
 
 
 def as_ours(reply: bytes) -> bytes:
-    """Another server's reply as this one passes it on: not authoritative, recursion available."""
+    """Prepare an upstream reply for the client by clearing AA and setting RA."""
     return reply[:2] + _LENGTH.pack(_flags(reply) & ~AA | RA) + reply[4:]
 
 
 def _answers(reply: bytes, query: bytes, end: int) -> bool:
-    """Whether it is a reply to that query."""
+    """Return True if the reply matches the query's id and question."""
     return (
         len(reply) >= end
         and reply[:2] == query[:2]
@@ -125,7 +132,7 @@ def _answers(reply: bytes, query: bytes, end: int) -> bool:
 
 
 class _UdpQuestion(asyncio.DatagramProtocol):
-    """One question, by UDP."""
+    """Waits for the reply to one UDP query."""
 
     def __init__(self, query: bytes, end: int) -> None:
         self._query = query
@@ -165,18 +172,18 @@ async def _by_tcp(host: str, port: int, query: bytes, end: int) -> bytes:
         writer.close()
 
 
-# What others say of an alias
+# Resolving CNAME targets
 
 
 def write_question(name: bytes, kind: int) -> bytes:
-    """A query for a name as it is written, without an id."""
+    """Encode a recursive query with id 0 for a name in wire format."""
     return HEADER.pack(0, RD, 1, 0, 0, 0) + name + struct.pack("!HH", kind, IN)
 
 
 def read_records(reply: bytes, end: int) -> list[bytes]:
-    """The records of a reply that lead to an address; ``end`` is where its question ends.
+    """Return the A, AAAA and CNAME answers of a reply, with their names decompressed.
 
-    There are none if the reply is malformed.
+    ``end`` is the offset at which the question ends. A malformed reply yields no records.
     """
     count = HEADER.unpack_from(reply)[3]
     found: list[bytes] = []
@@ -202,7 +209,7 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
 
 
 def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
-    """A name in full, and where what follows it begins; None if it is none."""
+    """Return the decompressed name at ``at`` and the offset after it, or None if malformed."""
     name = bytearray()
     after = 0
     least = at

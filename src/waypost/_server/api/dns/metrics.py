@@ -1,8 +1,8 @@
-"""The metrics: replies of the DNS door by code and by how they went, and what it did not answer.
+"""Metrics for the DNS API.
 
-A reply is counted as it leaves, by two bytes of its header, whoever made it: that is one increment
-of one number, and what the numbers mean is worked out when somebody asks for them.  The code is
-that of the header, so a BADVERS, whose upper bits stand in EDNS, counts as its lower bits do.
+Replies are counted when they are sent, using two header bytes, so counting costs one increment and
+also covers forwarded replies. Totals are computed at scrape time. Only the four RCODE bits in the
+header are used, so the extended code BADVERS is counted as NOERROR.
 """
 
 from typing import Final
@@ -18,30 +18,30 @@ _NAMES: Final = {
     NOTIMP: "NOTIMP",
     REFUSED: "REFUSED",
 }
-"""The codes that this door gives itself; others come from the servers that it asks."""
+"""The response codes that this server generates. Other codes only come from upstream servers."""
 _CODES: Final = 16
 
 
 class ReplyCounts:
-    """The replies that went one way: by UDP, or by TCP."""
+    """The reply counters for one transport (UDP or TCP)."""
 
     __slots__ = ("_counted",)
 
     def __init__(self) -> None:
         self._counted = [0] * (2 * _CODES)
-        """By code; truncated replies are counted after the complete ones."""
+        """Counts indexed by response code. The second half is for truncated replies."""
 
     def count(self, reply: bytes) -> None:
-        """Count one, as it leaves."""
+        """Count a reply that is being sent."""
         self._counted[reply[3] & 0x0F | (reply[2] & 0x02) << 3] += 1
 
     @property
     def truncated(self) -> int:
-        """How many were truncated."""
+        """The number of truncated replies."""
         return sum(self._counted[_CODES:])
 
     def by_code(self) -> dict[str, int]:
-        """How many had which code."""
+        """Return the number of replies for each response code."""
         counted = self._counted
         sums = {code: counted[code] + counted[_CODES + code] for code in range(_CODES)}
         return {
@@ -52,7 +52,7 @@ class ReplyCounts:
 
 
 class DnsMetrics:
-    """What one door counts."""
+    """The counters of one DNS server."""
 
     def __init__(self) -> None:
         self.by_udp = ReplyCounts()
@@ -70,12 +70,12 @@ class DnsMetrics:
         ]
         return [
             Metric("waypost_dns_replies_total", "counter", "DNS replies sent.", replies),
-            _counter("truncated", "Those that did not fit, and said so.", self.by_udp.truncated),
-            _counter("forwarded", "Queries put to other servers.", self.forwarded),
             _counter(
-                "limited", "UDP replies cut or dropped: too much for one network.", self.limited
+                "truncated", "UDP replies sent with the truncation flag.", self.by_udp.truncated
             ),
-            _counter("ignored", "Messages that were no query, and got no reply.", self.ignored),
+            _counter("forwarded", "Queries forwarded to upstream servers.", self.forwarded),
+            _counter("limited", "UDP replies truncated or dropped by rate limiting.", self.limited),
+            _counter("ignored", "Messages ignored because they were not queries.", self.ignored),
         ]
 
 

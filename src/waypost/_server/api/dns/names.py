@@ -1,19 +1,19 @@
-"""The names: what each asks for, and which of them an instance's host is.
+"""Interpret DNS query names, following the naming scheme of Consul's DNS interface.
 
-    [TAG.]SERVICE.service[.DC].DOMAIN          a service, whose name may have dots itself; a
-                                               namespaced one, ``team-a/orders``, is
-                                               ``orders.team-a``
-    _SERVICE._PROTO[.NAMESPACE][.service][.DC].DOMAIN    RFC 2782; a proto other than tcp and udp
-                                               is a tag, as in Consul
-    NODE.node[.DC].DOMAIN                      a machine
-    HEX.addr[.DC].DOMAIN                       an address, written as 8 or 32 hex digits
-    ns.DOMAIN                                  who answers here
+    [TAG.]SERVICE.service[.DC].DOMAIN                  a service
+    _SERVICE._PROTO[.NAMESPACE][.service][.DC].DOMAIN  a service, in RFC 2782 form
+    NODE.node[.DC].DOMAIN                              a machine
+    HEX.addr[.DC].DOMAIN                               an IP address as 8 or 32 hex digits
+    ns.DOMAIN                                          this name server
 
-``orders.team-a`` may be ``team-a/orders`` or the tag ``orders`` of ``team-a``: both are candidates,
-and the first of them that is registered is meant, the longest service name before the others.
-A datacenter is a site: with one in the name, a service is looked up there and nowhere else.
+Service names may contain dots, and ``team-a/orders`` is written as ``orders.team-a``. That name
+could also mean the service ``team-a`` with the tag ``orders``, so the candidates are tried from the
+longest service name to the shortest, and the first registered one is used. As in Consul, a PROTO
+other than ``tcp`` or ``udp`` is treated as a tag.
 
-Knows no registry.  The names are those of Consul's DNS interface.
+A datacenter (DC) is a site. If the name includes a datacenter, only that site is searched.
+
+This module does not access the catalog.
 """
 
 import functools
@@ -31,6 +31,10 @@ from waypost.errors import Invalid
 from waypost.model import AT_SITE, validate_service
 
 _CACHED = 65_536
+"""The number of parsed hosts to cache.
+
+Every answer parses the hosts of its instances, so the cache is sized for a large catalog.
+"""
 _KINDS: Final = (b"service", b"node", b"addr")
 _PLAIN_PROTOCOLS: Final = ("tcp", "udp")
 _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
@@ -38,7 +42,7 @@ _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
 @functools.lru_cache(_CACHED)
 def read_host(host: str) -> bytes | Labels | None:
-    """The address of a host (4 or 16 bytes), its name, or None for what DNS cannot express."""
+    """Parse a host as a packed IP address or DNS labels, or return None if it is neither."""
     if host.lower().rstrip(".") == "localhost":
         return b"\x7f\x00\x00\x01"
     try:
@@ -60,48 +64,48 @@ def _read_name(host: str) -> Labels | None:
 
 
 class Candidate(msgspec.Struct, frozen=True, gc=False):
-    """A service, and a tag that its instances need to have if it is not empty."""
+    """A service that a name may refer to, with an optional tag filter."""
 
     service: str
     tag: str
 
 
 class OfService(msgspec.Struct, frozen=True, gc=False):
-    """Instances of the first of these that is registered."""
+    """A service lookup, which uses the first candidate that is registered."""
 
     candidates: tuple[Candidate, ...]
 
 
 class OfNode(msgspec.Struct, frozen=True, gc=False):
-    """The addresses of a machine."""
+    """A lookup of a machine's addresses."""
 
     name: str
 
 
 class OfAddress(msgspec.Struct, frozen=True, gc=False):
-    """An address that the name itself tells: 4 or 16 bytes."""
+    """A name that encodes an IP address, which is stored here as 4 or 16 bytes."""
 
     address: bytes
 
 
 class OfServer(msgspec.Struct, frozen=True, gc=False):
-    """This server, as the zone's name server."""
+    """The name of this server as the zone's name server."""
 
 
 class Apex(msgspec.Struct, frozen=True, gc=False):
-    """The domain itself."""
+    """The zone apex, which is the domain itself."""
 
 
 class Branch(msgspec.Struct, frozen=True, gc=False):
-    """A name without records that has names below it."""
+    """An empty non-terminal, which is a name that has subdomains but no records."""
 
 
 class Nothing(msgspec.Struct, frozen=True, gc=False):
-    """A name of ours that does not exist, whatever is registered."""
+    """A name in the registry's domains that cannot exist, regardless of the catalog."""
 
 
 class Reverse(msgspec.Struct, frozen=True, gc=False):
-    """The names of an address."""
+    """A reverse lookup of an IP address."""
 
     address: bytes
 
@@ -116,7 +120,7 @@ Meaning = (
 
 
 class Names:
-    """The names of one registry: below these domains, in this datacenter."""
+    """Parses and builds DNS names for a registry's domains and datacenter."""
 
     __slots__ = ("_datacenter", "_domains", "_sites")
 
@@ -126,23 +130,23 @@ class Names:
         datacenter: str = DATACENTER,
         sites: Iterable[str] = (),
     ) -> None:
-        """``sites`` are the other datacenters."""
+        """Create a parser. ``sites`` contains the names of the other datacenters."""
         self._sites = {site.encode() for site in sites}
         self._domains: list[Labels] = [tuple(each.lower().encode().split(b".")) for each in domains]
         self._datacenter = datacenter.lower().encode()
 
     @property
     def ends(self) -> tuple[bytes, ...]:
-        """How the domains are written at the end of a name."""
+        """The registry's domains in wire format, for suffix matching."""
         return tuple(map(write_name, self._domains))
 
     def below(self, labels: Labels) -> int:
-        """How many labels at the end of a name are one of the domains; 0 if it is not ours."""
+        """Return the label count of the longest registry domain that ends the name, or 0."""
         sizes = (len(each) for each in self._domains if labels[-len(each) :] == each)
         return max(sizes, default=0)
 
     def meaning_of(self, labels: Labels) -> Meaning:
-        """Tell what a name, in lower case, asks for."""
+        """Return the kind of lookup that a lowercase name represents."""
         size = self.below(labels)
         if not size:
             return _reverse(labels)
@@ -155,7 +159,7 @@ class Names:
     def _at_site(self, meaning: Meaning, site: bytes) -> Meaning:
         is_here = site == self._datacenter
         if isinstance(meaning, OfNode) and not is_here:
-            return Nothing()  # only services are copied
+            return Nothing()  # Only services are replicated between sites.
         if not isinstance(meaning, OfService):
             return meaning
         candidates = (
@@ -167,7 +171,7 @@ class Names:
         return OfService(tuple(candidates))
 
     def written(self, labels: Labels, kind: bytes) -> bytes:
-        """Write a name of ours in full, in the first domain; empty if DNS cannot write it."""
+        """Encode a full name in the primary domain, or return b"" if it is not a valid name."""
         labels = (*labels, kind, self._datacenter, *self._domains[0])
         if not all(0 < len(label) <= LABEL_BYTES_MAX for label in labels):
             return b""
@@ -176,7 +180,7 @@ class Names:
 
 
 def _ours(parts: Labels, datacenter: bytes) -> Meaning:
-    """Tell what stands before the domain."""
+    """Interpret the labels that precede the registry's domain."""
     if not parts:
         return Apex()
     if parts == (b"ns",):
@@ -228,7 +232,7 @@ def _address(parts: Labels) -> Meaning:
 
 
 def _reverse(labels: Labels) -> Meaning:
-    """Read ``1.0.0.127.in-addr.arpa`` and its like for IPv6 (RFC 1035, 3.5; RFC 3596, 2.5)."""
+    """Parse an ``in-addr.arpa`` or ``ip6.arpa`` name (RFC 1035, 3.5; RFC 3596, 2.5)."""
     if labels[-2:] == (b"in-addr", b"arpa") and len(labels) == 6:
         text = b".".join(reversed(labels[:4])).decode("latin-1")
     elif labels[-2:] == (b"ip6", b"arpa") and len(labels) == 34:
@@ -243,5 +247,5 @@ def _reverse(labels: Labels) -> Meaning:
 
 
 def hex_label(address: bytes) -> bytes:
-    """The first label of the name that ``OfAddress`` reads."""
+    """Return the hex label for an address in a ``HEX.addr`` name."""
     return address.hex().encode()

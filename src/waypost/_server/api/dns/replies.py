@@ -1,18 +1,16 @@
-"""Replies as bytes: fitted to what the client takes, kept until they are wrong, put in order anew.
+"""Encode, cache and shuffle DNS replies. This module does no I/O.
 
-A reply is kept under the query that asked for it, in lower case and without its id, so the usual
-query costs one look-up, one comparison of revisions and one concatenation.  The name in the reply
-is always the one that was sent, case and all.  A reply with several records is kept in several
-orders, drawn by weight and replaced one by one, so that the first place goes around.
+The cache key is the lowercased query without its id, so a typical query costs one lookup, one
+revision comparison and one concatenation. The reply always echoes the name with its original case.
+A reply with several records is cached in several weighted random orders, which are gradually
+replaced so that the first record varies.
 
-A datagram that cannot hold every record says so (TC), and holds as many as fit.  What is merely
-additional is left out without a word (RFC 2181, section 9).
+If the answers do not all fit in a datagram, the reply has as many as fit and sets the TC flag.
+Additional records are omitted without setting it (RFC 2181, section 9).
 
-Invariant: what is sent is what would be answered now.  Of a service with more than ``MANY``
-instances it may be what would have been answered ``PATIENCE_S`` an instance ago, because to make
-such an answer after each change would be all that this node does.
-
-Knows no socket.
+A cached reply is always current, with one exception. For a service with more than ``MANY``
+instances, it may be stale by ``PATIENCE_S`` per instance, because rebuilding it after every change
+would saturate the node.
 """
 
 import bisect
@@ -45,24 +43,46 @@ from waypost._server.api.dns.message import (
 from waypost._server.api.dns.zone import DnsRecord, Zone, ZoneAnswer, ZoneData
 
 CACHE_ENTRIES_MAX: Final = 8_192
+"""The maximum number of cached replies.
+
+Clients choose the keys, so the cache is cleared when it is full.
+"""
 CACHE_BYTES_MAX: Final = 64 << 20
+"""The maximum estimated cache size.
+
+The entry limit alone is not enough, because a large TCP reply takes 1 MiB in all of its orders.
+"""
 ORDERS: Final = 16
-"""In how many orders a reply is kept."""
+"""The number of record orders cached per reply.
+
+More orders spread load more evenly but use more memory.
+"""
 _RESHUFFLE_EVERY: Final = 8
+"""One cached order is replaced after this many replies, which amortizes the cost of shuffling.
+
+It must be a power of two because it is used as a mask.
+"""
 _RESHUFFLE_EVERY_IF_COSTLY: Final = 64
-"""A new order is drawn once in so many replies; powers of two."""
+"""The reshuffle interval for large replies, which cost more to shuffle.
+
+It must also be a power of two.
+"""
 MANY: Final = 256
-"""An answer of more instances than this takes long to make."""
+"""The instance count above which an answer is too expensive to rebuild on every change."""
 PATIENCE_S: Final = 20e-6
-"""How long an outdated answer of many instances may still be sent, per instance."""
+"""How long a stale answer for a large service may be served, per instance.
+
+The build time also grows per instance, so this bounds the share of time spent rebuilding.
+"""
 TCP_BYTES_MAX: Final = 65_535
+"""The maximum size of a TCP message, whose length prefix has 16 bits."""
 _TYPE_AND_CLASS: Final = 4
 _ALIAS_DATA_AT: Final = 12
-"""Behind a compressed owner, type, class, TTL and length."""
+"""The offset of a CNAME's target, after the compressed owner, type, class, TTL and length."""
 
 
 class _CachedReply:
-    """A reply that may be sent again."""
+    """A cached reply, with the state needed to validate and reshuffle it."""
 
     __slots__ = (
         "answer", "cumulative", "end", "good_until_s", "is_cheap", "limit", "mask", "orders",
@@ -75,16 +95,19 @@ class _CachedReply:
         self.question = question
         self.answer = answer
         self.rest = rest
-        """The query from its type and class on: these have to be equal, not only but for case."""
+        """The query bytes from QTYPE onward.
+
+        The cache key is lowercased, so these bytes must be compared separately.
+        """
         self.limit = limit
         self.revision = revision
-        """The revision at which it was right."""
+        """The latest revision at which the reply is known to be correct."""
         self.revisions: tuple[int | None, ...] = ()
         self.good_until_s = 0.0
-        """Until then it may be outdated."""
+        """The reply may be served until this time even if it is stale."""
         self.end = question.end
         self.orders: list[tuple[bytes, bytes]] = []
-        """For each order, the bytes between id and question, and those after the question."""
+        """For each order, the header without the id, and the bytes that follow the question."""
         self.turn = 0
         items = answer.items
         holds = limit // len(items[0].record) + 1 if items else 0
@@ -92,32 +115,32 @@ class _CachedReply:
         if len(items) > MANY and 2 * holds < len(items):
             self.cumulative = list(itertools.accumulate(item.weight for item in items))
         self.is_cheap = len(items) <= MANY or bool(self.cumulative)
-        """Whether drawing one more order is fast."""
+        """True if generating another order is inexpensive."""
         self.mask = (_RESHUFFLE_EVERY if self.is_cheap else _RESHUFFLE_EVERY_IF_COSTLY) - 1
         self.size = 512 if len(items) < 2 else ORDERS * min(limit, len(items) * 80)
 
     @property
     def wants_order(self) -> bool:
-        """Whether it is time to draw one more."""
+        """True if a new order should be generated for this reply."""
         if len(self.answer.items) < 2:
             return not self.orders
         return not self.turn & self.mask or (self.is_cheap and len(self.orders) < ORDERS)
 
 
 class Alias(msgspec.Struct, frozen=True, gc=False):
-    """A reply that names a host of others, whose address the client wants to know, too."""
+    """A CNAME answer whose external target must be resolved upstream."""
 
     question: Question
     record: bytes
 
     @property
     def target(self) -> bytes:
-        """The host's name, as it is written."""
+        """The CNAME's target name in wire format."""
         return self.record[_ALIAS_DATA_AT:]
 
 
 class Replies:
-    """The replies of one node."""
+    """Builds and caches the DNS replies of one node."""
 
     def __init__(
         self,
@@ -128,7 +151,7 @@ class Replies:
         *,
         forwards: bool = False,
     ) -> None:
-        """``draw`` gives numbers from 0 up to but not including 1."""
+        """Create an empty cache. ``random`` must return numbers in the range [0, 1)."""
         self._now_s = now_s
         self._known = known
         self._zone = zone
@@ -141,9 +164,10 @@ class Replies:
         self._cache_bytes = 0
 
     def reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
-        """Reply to a query; None for no reply, the question if another server has to answer.
+        """Return the encoded reply to a query, or None if the message should be ignored.
 
-        An alias is yet to be followed, and then ``told``.
+        A ``Question`` result must be forwarded upstream. For an ``Alias`` result, the caller
+        resolves the target and then calls ``with_alias``.
         """
         cached = self._cache[over_tcp].get(data[2:].lower())
         if cached is None or not (cached.revision == self._known.revision or self._holds(cached)):
@@ -155,17 +179,17 @@ class Replies:
         return self._next(data, cached)
 
     def forget(self) -> None:
-        """Drop all that is kept, because other services may be told."""
+        """Clear the cache."""
         for each in self._cache:
             each.clear()
         self._cache_bytes = 0
 
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
-        """The reply that only has a code."""
+        """Return an error reply without records."""
         return self._render(data, question, ZoneAnswer(code, is_ours=False))
 
     def _next(self, data: bytes, cached: _CachedReply) -> bytes:
-        """Send what is kept, in its next order."""
+        """Return a cached reply in its next record order."""
         cached.turn += 1
         if cached.wants_order:
             self._reshuffle(cached)
@@ -182,13 +206,13 @@ class Replies:
         over_tcp: bool,
         is_cut: bool = False,
     ) -> bytes:
-        """The reply with an alias, and what is known of its target."""
+        """Return a reply with the CNAME followed by the records of its target."""
         items = tuple(map(DnsRecord, (alias.record, *records)))
         answer = ZoneAnswer(NOERROR, items, is_cut=is_cut)
         return self._render(data, alias.question, answer, over_tcp=over_tcp)
 
     def _holds(self, cached: _CachedReply) -> bool:
-        """Whether it is still right, or may be sent although it is outdated."""
+        """Return True if a cached reply is still correct, or is stale but may still be served."""
         answer = cached.answer
         if answer.depends_on_all:
             return False
@@ -235,7 +259,7 @@ class Replies:
         self._cache_bytes += cached.size
 
     def _reshuffle(self, cached: _CachedReply) -> None:
-        """Put the reply in one more order, or in another one than the oldest."""
+        """Generate a new record order, replacing the oldest if there are already ``ORDERS``."""
         items = sampled = cached.answer.items
         if cached.cumulative:
             count = cached.limit // len(items[0].record) + 1
@@ -258,7 +282,7 @@ class Replies:
     def _fit(
         self, question: Question, answer: ZoneAnswer, items: Sequence[DnsRecord], limit: int
     ) -> tuple[bytes, bytes]:
-        """Write as much of an answer as ``limit`` bytes hold."""
+        """Encode as much of an answer as fits in ``limit`` bytes, as a header and a tail."""
         opt = write_opt(0) if question.has_edns else b""
         room = limit - question.end - len(opt)
         if answer.takes_one:
@@ -289,10 +313,10 @@ class Replies:
 
 
 def put_in_order(items: Sequence[DnsRecord], random: Callable[[], float]) -> tuple[DnsRecord, ...]:
-    """Shuffle by weight: who comes first is drawn by the shares, then who comes second, and so on.
+    """Return a weighted random permutation of the records.
 
-    Each draws a waiting time, shorter for the heavier: the order of those is that order (Efraimidis
-    and Spirakis, "Weighted random sampling with a reservoir", 2006).
+    Each record gets an exponentially distributed key with its weight as the rate, and the records
+    are sorted by key (Efraimidis and Spirakis, "Weighted random sampling with a reservoir", 2006).
     """
     waiting = [(-math.log(1.0 - random()) / item.weight, at) for at, item in enumerate(items)]
     waiting.sort()
@@ -305,9 +329,10 @@ def sample_first(
     count: int,
     random: Callable[[], float],
 ) -> tuple[DnsRecord, ...]:
-    """Draw those that come first of very many: as many as ``count``, or a few less.
+    """Return up to ``count`` leading records of a weighted random permutation.
 
-    An item that is drawn again is skipped, which makes it the same order as ``put_in_order``.
+    This avoids shuffling a long list. Skipping duplicates gives the same distribution as
+    ``put_in_order``.
     """
     sampled: dict[int, None] = {}
     last = len(items) - 1

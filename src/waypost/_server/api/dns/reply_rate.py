@@ -1,12 +1,13 @@
-"""Response rate limiting: how much one network is sent by UDP.
+"""Response rate limiting for UDP, per client network.
 
-The sender of a datagram can be forged, and an answer is up to 20 times as long as its query, so a
-node could be made to flood somebody else.  Each network has a token bucket of ``BYTES_PER_S``, more
-than its resolvers and programs ask for.  When it is empty, every second answer (by chance, because
-libc asks in pairs) is cut to the question and flagged as truncated, and the others are dropped.  A
-real client then asks by TCP, where it cannot forge its address.
+UDP source addresses can be spoofed, and a reply can be 20 times as large as its query, so an
+attacker could use the node to flood a third party. Each network has a token bucket that refills at
+``BYTES_PER_S``. When the bucket is empty, half of the replies are truncated and the rest are
+dropped. The choice is random because libc sends queries in pairs. A legitimate client then retries
+over TCP, where addresses cannot be spoofed.
 
-As in BIND (``response-rate-limit``) and Knot DNS (``mod-rrl``), which count answers and not bytes.
+BIND (``response-rate-limit``) and Knot DNS (``mod-rrl``) work the same way, but count replies
+instead of bytes.
 """
 
 import socket
@@ -16,24 +17,41 @@ from typing import Final
 from waypost._server.api.dns.message import write_truncated
 
 BYTES_PER_S: Final = 1 << 20
+"""The sustained reply rate per network.
+
+It allows about 850 full-size replies per second, which is more than a network's resolvers normally
+need.
+"""
 BURST_S: Final = 1.0
+"""The bucket size, in seconds of traffic.
+
+It absorbs short bursts without allowing a sustained flood.
+"""
 NETWORKS_MAX: Final = 16_384
-"""How many buckets are kept.  To have them forgotten, an attacker must send more than it gains."""
+"""The maximum number of buckets.
+
+All buckets are reset at this limit, but forcing a reset costs an attacker more traffic than it
+gains.
+"""
 _IPV6_NETWORK_BYTES: Final = 7
+"""The length of an IPv6 network prefix.
+
+A /56 is a typical allocation for one site, and is also BIND's default.
+"""
 
 
 class ReplyRate:
-    """The token buckets of all networks: an IPv4 /24 or an IPv6 /56 each."""
+    """A token bucket for each IPv4 /24 or IPv6 /56 network."""
 
     def __init__(self, now_s: Callable[[], float], random: Callable[[], float]) -> None:
-        """``draw`` gives numbers from 0 up to but not including 1."""
+        """Create the limiter. ``random`` must return numbers in the range [0, 1)."""
         self._now_s = now_s
         self._random = random
         self._full_at_s: dict[str | bytes, float] = {}
-        """When the bucket of a network is full again."""
+        """The time at which each network's bucket will be full again."""
 
     def allowed(self, host: str, reply: bytes) -> bytes:
-        """Return what ``host`` may be sent of a reply: all, its question, or nothing."""
+        """Return the reply unchanged, truncated or empty, depending on the network's rate."""
         if host.startswith("127.") or host == "::1":
             return reply
         network = _network_of(host)

@@ -1,4 +1,4 @@
-"""The server: listens for DNS by UDP and TCP on one port, and has others asked for their names."""
+"""Listen for DNS queries over UDP and TCP on one port, and forward external names."""
 
 import asyncio
 import errno
@@ -38,10 +38,14 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 
 _BIND_ATTEMPTS: Final = 16
+"""How many random TCP ports to try when looking for a port that is also free for UDP.
+
+Collisions are rare, so a few attempts are enough.
+"""
 
 
 class DnsServer:
-    """The DNS door of one node."""
+    """The DNS server of one node."""
 
     def __init__(
         self,
@@ -52,7 +56,7 @@ class DnsServer:
         *,
         address: str = "",
     ) -> None:
-        """``address``: of the node's native port, by which it is found as a service itself."""
+        """Create a server. ``address`` is the native API address published for this node."""
         settings = settings or DnsSettings()
         self._host = host
         self._port = port
@@ -76,12 +80,14 @@ class DnsServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> tuple[str, int]:
-        """Listen; returns the host and the port that it got (a port of 0 asks for any)."""
+        """Start listening and return the bound host and port."""
         for _ in range(_BIND_ATTEMPTS):
             if (address := await self._open()) is not None:
                 break
         else:
-            raise OSError(errno.EADDRINUSE, "no port was free for UDP and TCP alike")
+            raise OSError(
+                errno.EADDRINUSE, "Could not find a port that is free for both UDP and TCP."
+            )
         self._zone.own_address = self._own_address(address[0])
         for each in self._datagrams:
             asyncio.get_running_loop().add_reader(each, each.on_readable)
@@ -91,7 +97,7 @@ class DnsServer:
     def start_tls(
         self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> tuple[str, int]:
-        """Listen for DNS over TLS (RFC 7858), too; otherwise like ``start``."""
+        """Start listening for DNS over TLS (RFC 7858), and return the bound host and port."""
         context = partial(certificate.context, "dot")
         self._tls_listener = TlsListener(
             listen(self._host, port), handshakes, context, self._connected
@@ -99,11 +105,11 @@ class DnsServer:
         return self._tls_listener.address
 
     async def _open(self) -> tuple[str, int] | None:
-        """Open both; None if the port that TCP got by chance is taken for UDP."""
+        """Bind TCP and UDP. Return None if the random TCP port is in use for UDP."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._connected, self._host, self._port)
         try:
-            for listener in self._server.sockets:  # a host name may be several addresses
+            for listener in self._server.sockets:  # A host name may have several addresses.
                 address: Address = listener.getsockname()
                 self._datagrams.append(
                     Datagrams(
@@ -131,25 +137,26 @@ class DnsServer:
         self._datagrams.clear()
 
     def _own_address(self, host: str) -> bytes | None:
-        """The address of this server, if it is known: where it listens, or what it advertises."""
+        """Return the server's listening or advertised IP address, or None if it is unknown."""
         own = read_host(host)
-        if isinstance(own, bytes) and not any(own):  # 0.0.0.0 is every address
+        if isinstance(own, bytes) and not any(own):  # Bound to a wildcard address.
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """While grants are enforced, tell what the identity ``dns`` may see.
+        """Restrict answers to the grants of the ``dns`` identity if authentication is enforced.
 
-        To be called after each change of an identity, too.
+        Call this after every change to the mode or to an identity.
         """
         whole = self._registry.unfiltered
         seen = self._registry.anonymous_view(DNS) if mode == "enforced" else whole
-        # Nothing is told of checks here: so who sees all services sees all, and that is faster.
+        # DNS exposes no check data, so an identity that may see all services can use the faster
+        # unfiltered view.
         self._known.look_at(whole if seen.catalog.shows("") else seen)
         self._replies.forget()
 
     async def stop(self) -> None:
-        """Close everything; queries that wait for other servers get no answer."""
+        """Close all sockets and cancel the forwarded queries in progress."""
         if self._tls_listener is not None:
             self._tls_listener.close()
         for each in self._datagrams:
@@ -190,7 +197,7 @@ class DnsServer:
         *,
         over_tcp: bool = False,
     ) -> None:
-        """Forward a query for a name of others, if that is wanted, or refuse it."""
+        """Resolve an external name upstream, or reply locally if forwarding is not allowed."""
         forwarder = self._forwarder
         question = about.question if isinstance(about, Alias) else about
         if forwarder is None or not question.wants_recursion or not _is_near(sender[0]):
@@ -227,7 +234,7 @@ class DnsServer:
             return
         query = write_question(about.target, about.question.kind)
         answer = await forwarder.forward(query, len(query), over_tcp=over_tcp, whole=True)
-        if answer is None or has_failed(answer):  # which is not to say that there is no address
+        if answer is None or has_failed(answer):  # The target may still exist, so use SERVFAIL.
             send(self._replies.refuse(data, about.question, SERVFAIL))
             return
         records = read_records(answer, len(query))
@@ -237,6 +244,6 @@ class DnsServer:
 
 
 def _is_near(host: str) -> bool:
-    """Whether queries of a client are forwarded: not if it is on the public network."""
+    """Return True if the client has a non-public address and may therefore use forwarding."""
     address = ipaddress.ip_address(host.partition("%")[0])
     return address.is_private or address.is_loopback or address.is_link_local

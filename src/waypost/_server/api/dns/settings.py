@@ -1,4 +1,4 @@
-"""What can be chosen of the DNS door."""
+"""Configuration for the DNS API."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -8,21 +8,22 @@ import msgspec
 DOMAINS: Final = ("consul", "waypost")
 DATACENTER: Final = "dc1"
 TTL_S_MAX: Final = 86_400
+"""The largest configurable TTL. Many resolvers cap TTLs at one day anyway."""
 
 
 class DnsSettings(msgspec.Struct, frozen=True, gc=False):
-    """How long resolvers may cache answers, and which servers know other names."""
+    """The TTLs, upstream servers and domains of the DNS API."""
 
     ttl_s: int = 0
-    """The TTL of every record, and of negative answers."""
+    """The default TTL for records and negative answers."""
     ttls_s: Mapping[str, int] = {}
-    """TTLs of single services that differ from it."""
+    """TTL overrides, keyed by service name."""
     forward: tuple[tuple[str, int], ...] = ()
-    """Hosts (addresses, no names) and ports of servers that are asked for names of others."""
+    """The IP addresses and ports of the upstream servers for external names."""
     domains: tuple[str, ...] = DOMAINS
-    """The domains of the registry; names in answers are below the first."""
+    """The domains that the registry serves. The first is used for reverse lookup results."""
     datacenter: str = DATACENTER
 
     def ttl_of(self, service: str) -> int:
-        """Tell how long the records of a service may be kept."""
+        """Return the TTL for a service's records, in seconds."""
         return self.ttls_s.get(service, self.ttl_s)

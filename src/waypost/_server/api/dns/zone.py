@@ -1,14 +1,15 @@
-"""What the catalog says to a question: the records, before anybody counts the bytes.
+"""Look up the DNS records for a question in the catalog.
 
-A name exists while something usable stands under it: a service whose instances are all critical,
-starting, drained or gone is NXDOMAIN, and one that merely has no address of the asked family is
-NOERROR without answers.  Both carry the SOA, whose TTL is how long that may be believed (RFC 2308).
+A service name exists only while it has a usable instance. If all instances are critical, starting
+or draining, or there are none, the result is NXDOMAIN. If no instance has an address of the
+requested family, the result is NOERROR without answers. Both include the SOA record, whose TTL
+controls negative caching (RFC 2308).
 
-"There is none" is said only by a node that can know: one that has not heard from the cluster for
-``NEGATIVE_AGE_MS_MAX`` says SERVFAIL instead, and a resolver asks the next server.  What it does
-know it tells however old it is: instances that may be gone are worth more than no answer.
+A node that has been out of contact with the cluster for ``NEGATIVE_AGE_MS_MAX`` returns SERVFAIL
+instead of NXDOMAIN, so that resolvers try the next server. It keeps serving positive answers
+regardless of their age, because stale instances are more useful than no answer.
 
-Knows no socket, and nothing of limits, order and what was asked before.
+This module does no I/O. Size limits, ordering and caching are handled in ``replies``.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -58,33 +59,46 @@ from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Record, dotted_name, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
+"""The maximum data age for an NXDOMAIN answer. It is long enough to cover a leader election."""
 PRIORITY: Final = 1
+"""The priority of every SRV record. It is the value that Consul uses."""
 RECORDS_MAX: Final = 4_096
-"""No answer holds more records: 65,535 bytes are the limit of TCP, and an address takes 16."""
+"""The maximum number of records per answer.
+
+A TCP message holds 65,535 bytes, and the smallest address record takes 16.
+"""
 WEIGHT_MAX: Final = 65_535
+"""The largest value of the 16-bit SRV weight field."""
 _COARSE: Final = 256
-"""HAProxy divides the weights of SRV by this, and rounds up."""
+"""HAProxy divides SRV weights by this number and rounds up."""
 _COARSE_MAX: Final = 255
+"""The largest weight that still fits in an SRV record after multiplying it by ``_COARSE``."""
 _REFRESH_S: Final = 3600
+"""The SOA refresh interval.
+
+Zone transfers are not supported, so the SOA timers simply match Consul's defaults.
+"""
 _RETRY_S: Final = 600
+"""The SOA retry interval, which matches Consul's default."""
 _EXPIRE_S: Final = 86_400
+"""The SOA expiry time, which matches Consul's default."""
 
 
 class ZoneData(Protocol):
-    """What the node knows."""
+    """The catalog data that the zone reads."""
 
     @property
     def revision(self) -> int:
-        """The present revision."""
+        """The current catalog revision."""
         ...
 
     @property
     def age_ms(self) -> int:
-        """How old it may be."""
+        """The maximum age of the data, in milliseconds."""
         ...
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """The instances of a service, by id; None if it has none, or is hidden."""
+        """Return the instances of a service by id, or None if it is empty or hidden."""
         ...
 
     def awaits_site(self, name: str) -> bool:
@@ -92,32 +106,32 @@ class ZoneData(Protocol):
         ...
 
     def hides(self, name: str) -> bool:
-        """Whether nothing may be told of a service by DNS, not even that there is none."""
+        """Return True if DNS must not reveal anything about a service, even whether it exists."""
         ...
 
     def service_revision(self, name: str) -> int | None:
-        """The revision of its latest change; None if it has no instance."""
+        """Return the revision of a service's latest change, or None if it has no instances."""
         ...
 
     def hosts_of_node(self, name: str) -> list[str]:
-        """Where a machine is reached, as far as that is known."""
+        """Return the known addresses of a machine."""
         ...
 
     def meta_of_node(self, name: str) -> Mapping[str, str]:
-        """What else is known of a machine."""
+        """Return the metadata of a machine."""
         ...
 
     def nodes_at(self, address: bytes) -> list[str]:
-        """The machines that were registered with an address, and the registry's own."""
+        """Return the names of the machines and cluster members that have this address."""
         ...
 
     def services_at(self, address: bytes) -> list[str]:
-        """The services on an address."""
+        """Return the names of the services that have a usable instance at this address."""
         ...
 
 
 class DnsRecord(msgspec.Struct, frozen=True, gc=False):
-    """One record of an answer, what belongs beside it, and its share of the first places."""
+    """An encoded answer record, with its additional record and its weight for shuffling."""
 
     record: bytes
     extra: bytes = b""
@@ -125,33 +139,35 @@ class DnsRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a question."""
+    """The result of a zone lookup, before it is encoded as a reply."""
 
     code: int
     items: tuple[DnsRecord, ...] = ()
     authority: bytes = b""
     services: tuple[str, ...] = ()
-    """It holds until one of these changes."""
+    """The answer is valid until one of these services changes."""
     depends_on_all: bool = False
-    """It holds until anything changes."""
+    """True if any catalog change invalidates the answer."""
     takes_one: bool = False
-    """Only one of the items may be told: a name has one CNAME (RFC 2181, 10.1)."""
+    """True if only one item may be sent, because a name has at most one CNAME (RFC 2181, section
+    10.1).
+    """
     extras: tuple[bytes, ...] = ()
-    """What belongs beside it, whichever items are told."""
+    """Additional records to include regardless of which items are sent."""
     is_ours: bool = True
     is_cut: bool = False
-    """The answer is incomplete."""
+    """True if the answer is incomplete, so the reply must set the TC flag."""
     considered: int = 0
-    """How many instances were looked at for it."""
+    """The number of instances that were examined to build the answer."""
 
     @property
     def is_negative(self) -> bool:
-        """Whether it says that there is none."""
+        """True if the response code is NXDOMAIN."""
         return self.code == NXDOMAIN
 
 
 class Zone:
-    """The domains of a registry."""
+    """The authoritative zone for a registry's domains."""
 
     def __init__(
         self,
@@ -160,17 +176,17 @@ class Zone:
         random: Callable[[], float],
         other_sites: Sequence[str] = (),
     ) -> None:
-        """``draw`` gives numbers from 0 up to but not including 1."""
+        """Create a zone. ``random`` must return numbers in the range [0, 1)."""
         self._known = known
         self._random = random
         self._settings = settings
         self.names = Names(settings.domains, settings.datacenter, other_sites)
         self._has_sites = bool(other_sites)
         self.own_address: bytes | None = None
-        """Where this server is reached, if that is one address."""
+        """This server's packed IP address, or None if it is unknown."""
 
     def answer(self, question: Question) -> ZoneAnswer | None:
-        """Answer a question; None if the name is outside the registry's domains."""
+        """Answer a question, or return None if the name is outside the registry's domains."""
         meaning = self.names.meaning_of(question.labels)
         if isinstance(meaning, ForeignName):
             return None
@@ -188,7 +204,7 @@ class Zone:
 
     @property
     def may_deny(self) -> bool:
-        """Whether this node knows enough of the present to say that there is none."""
+        """True if this node's data is recent enough to answer NXDOMAIN."""
         return self._known.age_ms <= NEGATIVE_AGE_MS_MAX
 
     def _answer(self, question: Question, meaning: Meaning) -> ZoneAnswer | None:
@@ -234,7 +250,7 @@ class Zone:
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
 
     def _some_of(self, records: list[Record]) -> list[Record]:
-        """At most as many as an answer can hold, starting at a random one."""
+        """Return at most ``RECORDS_MAX`` records, starting at a random position."""
         if len(records) <= RECORDS_MAX:
             return records
         start = int(self._random() * len(records))
@@ -265,7 +281,7 @@ class Zone:
     def _places(
         self, question: Question, records: list[Record], ttl_s: int
     ) -> tuple[DnsRecord, ...]:
-        """An SRV record for each instance, with the address of its target beside it."""
+        """Build an SRV record for each instance, with its address as an additional record."""
         size = self.names.below(question.labels)
         domain = question.labels[-size:]
         at = question.offset_of(size)
@@ -295,7 +311,7 @@ class Zone:
             )
         return tuple(items)
 
-    # What all kinds of names share
+    # Helpers for all kinds of names
 
     def _addresses(
         self, question: Question, shares: Mapping[bytes, float], ttl_s: int
@@ -330,7 +346,7 @@ class Zone:
         depends_on_all: bool = False,
     ) -> ZoneAnswer:
         size = self.names.below(question.labels)
-        if not size:  # reverse names are not of our zone
+        if not size:  # Reverse names are outside the zone and have no SOA.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
         at = question.offset_of(size)
         owner = bytes((0xC0 | at >> 8, at & 0xFF))
@@ -356,7 +372,7 @@ class Zone:
         return self._some(question, items, depends_on_all=True)
 
     def _soa(self, owner: bytes) -> bytes:
-        """The zone's; its serial is the revision (RFC 1982: it may wrap around)."""
+        """Encode the SOA record. Its serial is the revision, which may wrap (RFC 1982)."""
         ttl_s = self._settings.ttl_s
         serial = self._known.revision & 0xFFFFFFFF
         numbers = (serial, _REFRESH_S, _RETRY_S, _EXPIRE_S, ttl_s)
@@ -380,7 +396,10 @@ class Zone:
         return msgspec.structs.replace(answer, extras=tuple(texts)) if items else answer
 
     def _reverse(self, question: Question, address: bytes) -> ZoneAnswer | None:
-        """The nodes at an address, or else the services; it is not ours if there is none."""
+        """Answer a reverse lookup with node names, falling back to service names.
+
+        Return None if the address is unknown, so that the query can be forwarded.
+        """
         names = [
             self.names.written(tuple(node.encode().split(b".")), b"node")
             for node in self._known.nodes_at(address)
@@ -401,23 +420,24 @@ class Zone:
 
 
 def _usable(records: Iterable[Record], tag: str) -> list[Record]:
-    """What consumers should use; tags are compared as DNS compares names."""
+    """Return the resolvable records, filtered by ``tag`` (case-insensitively) if it is set."""
     if tag:
         records = [r for r in records if any(each.lower() == tag for each in r.instance.tags)]
     return resolvable(records)
 
 
 def _share(record: Record) -> float:
-    """Its share of the traffic: little for one that warns, one for unknown."""
+    """Return an instance's weight, which defaults to 1 and is capped at 1 in the warning state."""
     weight = record.instance.weight
     weight = 1.0 if weight is None else weight
     return min(weight, 1.0) if record.health == "warning" else weight
 
 
 def _scale_of(records: Iterable[Record]) -> float:
-    """The factor that makes weights of SRV from shares, so that clients keep their ratio.
+    """Return the factor that scales instance weights to SRV weights, preserving their ratios.
 
-    SRV has whole weights, and HAProxy knows but 256 of them (``resolvers.c``, ``ha_weight``).
+    SRV weights are integers, and HAProxy reduces them to 256 levels (``ha_weight`` in
+    ``resolvers.c``).
     """
     shares = {float(_share(record)) for record in records}
     heaviest = max(shares)

@@ -1,5 +1,6 @@
-"""What every door over HTTP stands on.
+"""The HTTP server that all HTTP-based APIs share.
 
-Reading order: ``server`` (the port), ``connection`` and ``exchange`` (from bytes to a request, and
-back), ``doors`` (whose request it is), ``door`` (what a door does with it), ``router``.
+``server`` listens on the port, ``connection`` and ``exchange`` translate between bytes and ASGI,
+``dispatcher`` authenticates each request and selects its API, ``app`` defines the base class of the
+APIs, and ``router`` matches paths to handlers.
 """

@@ -1,7 +1,7 @@
-"""The door: a list of routes with their handlers, and the form in which it tells errors.
+"""The base class and response types for HTTP-based APIs.
 
-A door is an ASGI application for every path under its own.  It answers all that comes there, errors
-included, in the words of its protocol; what every request goes through is the same for all doors.
+Each API is an ASGI application that serves all paths under its prefix and formats errors according
+to its own protocol. The base class implements the request checks and routing that all APIs share.
 """
 
 import asyncio
@@ -29,20 +29,20 @@ Headers = list[Header]
 
 
 class AsgiResponse(Protocol):
-    """A response: an ASGI application that knows its status."""
+    """An ASGI response with a known status code."""
 
     @property
     def status_code(self) -> int:
-        """The status that it sends."""
+        """The HTTP status code."""
         ...
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send it."""
+        """Send the response."""
         ...
 
 
 class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
-    """A response whose body is complete."""
+    """A response whose whole body is in memory."""
 
     status_code: int
     headers: Headers
@@ -55,21 +55,21 @@ class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
         content_type: bytes = b"",
         headers: Iterable[Header] = (),
     ) -> "BufferedResponse":
-        """Make one with these headers and those that describe the body."""
+        """Create a response, adding Content-Length and Content-Type to ``headers``."""
         all_headers = [*headers, (b"content-length", b"%d" % len(body))]
         if content_type:
             all_headers.append((b"content-type", content_type))
         return BufferedResponse(status_code, all_headers, body)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
-        """Send it."""
+        """Send the response."""
         start = {"type": "http.response.start", "status": self.status_code, "headers": self.headers}
         await send(start)
         await send({"type": "http.response.body", "body": self.body})
 
 
 class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
-    """A response whose body may be too long to be copied at once: it leaves as the client reads."""
+    """A response with a large body, which is written in chunks as the client reads it."""
 
     parts: list[bytes]
     content_type: bytes
@@ -77,7 +77,7 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
     status_code: int = 200
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
-        """Send it."""
+        """Send the response."""
         left = sum(map(len, self.parts))
         headers = [*self.headers, (b"content-length", b"%d" % left)]
         headers.append((b"content-type", self.content_type))
@@ -88,26 +88,30 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
 
 
 AtOnce = BufferedResponse | asyncio.Future[None] | None
-"""What a door can do without a task.  None leaves the request to the call.  When a future is done,
-the door is asked again, and finds that future in the scope as ``awaited``."""
+"""The result of trying to handle a request without a task.
+
+None means that the request needs the regular ASGI call. A future means that ``at_once`` is called
+again when the future is done, with the future in ``scope["awaited"]``.
+"""
 Handler = Callable[..., Awaitable[AsgiResponse]]
-"""Takes the request, and the parameters in its path by their names."""
+"""A function that takes the request, and the path parameters as keyword arguments."""
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _Route = TypeVar("_Route", bound=AnyRoute)
 
 
 class HttpApi(ABC, Generic[_Route]):
-    """Takes a request to its handler, and answers with its result or an error."""
+    """An API that routes requests to handlers and converts their errors to responses."""
 
     name = "http"
-    """What the history calls it."""
+    """The protocol name that is recorded in the change history."""
     preflight: BufferedResponse | None = None
-    """The answer to ``OPTIONS``, if pages of other sites may use this door (CORS).
+    """The response to ``OPTIONS`` if this API allows cross-origin requests (CORS).
 
-    Browsers ask for it without a token.  The origin is not checked, so every route must be a read.
+    Browsers send preflight requests without a token. Setting this attribute disables the origin
+    check, so every route must be read-only.
     """
     has_login = False
-    """Whether its clients say who they are in a way of their own: see ``token_hashes_of``."""
+    """True if the protocol has its own login mechanism. See ``token_hashes_of``."""
 
     def __init__(self, router: Router[_Route], reads: ReadView) -> None:
         self.router = router
@@ -122,15 +126,15 @@ class HttpApi(ABC, Generic[_Route]):
         """
 
     def at_once(self, scope: Scope) -> AtOnce:  # noqa: ARG002
-        """Answer a request without a body if that needs no task."""
+        """Handle a request that has no body without creating a task, if possible."""
         return None
 
     def close(self) -> None:
-        """The node stops: answer all waiting requests now, and let no new one wait."""
+        """Complete all waiting requests and stop new ones from waiting, before shutdown."""
         return
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one ASGI request."""
         try:
             response = await self.respond(Request(scope, receive))
         except ClientGone:
@@ -138,21 +142,24 @@ class HttpApi(ABC, Generic[_Route]):
         await response(scope, receive, send)
 
     async def respond(self, request: Request) -> AsgiResponse:
-        """Perform a request, or tell what is wrong with it; raises ``ClientGone``."""
+        """Return the response to a request, converting errors to error responses.
+
+        Raise ``ClientGone`` if the client disconnects first.
+        """
         try:
             check_head(request.scope)
             if "awaited" in request.scope:
-                request.scope["awaited"].result()  # its error is the request's
+                request.scope["awaited"].result()  # Re-raise the future's error, if any.
             return await self.perform(request)
         except ClientGone:
             raise
         except Exception as error:
             if not isinstance(error, WaypostError):
-                log.error("a request failed by our own mistake", exc_info=error)
+                log.error("A request failed with an unexpected error.", exc_info=error)
             return self.error_response(error)
 
     async def perform(self, request: Request) -> AsgiResponse:
-        """Find the route of a request whose head is sound, and call its handler."""
+        """Route a request that has passed ``check_head``, and call its handler."""
         path = self.path_of(request.scope)
         found = self.router.find(path)
         if found is None:
@@ -165,32 +172,32 @@ class HttpApi(ABC, Generic[_Route]):
             check_origin(request)
         return await self.call(route, request, parameters)
 
-    # What a protocol may do in its own way
+    # Hooks for subclasses
 
     def path_of(self, scope: Scope) -> str:
-        """The path of a request as the routes have it."""
+        """Return the request path to match against the routes."""
         path: str = scope["path"]
         return path
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
-        """The hashes of the access tokens that a request's login stands for."""
+        """Return the hashes of the tokens that the request's protocol-specific login refers to."""
         return []
 
     async def call(
         self, route: _Route, request: Request, parameters: dict[str, str]
     ) -> AsgiResponse:
-        """Call a route's handler with what it takes."""
+        """Call the route's handler with the request and its path parameters."""
         response: AsgiResponse = await route.handler(request, **parameters)
         return response
 
     def other_method(self, method: str, allowed: Iterable[str]) -> AsgiResponse:
-        """Answer a method that a path is not served with."""
+        """Handle a request whose method is not allowed for its path."""
         raise WrongMethod(method, allowed)
 
     def error_response(self, error: Exception) -> AsgiResponse:
-        """Tell an error: as plain text, unless the protocol has a form of its own."""
+        """Return the response for an error. The default format is plain text."""
         return error_response(error)
 
     @abstractmethod
     def unknown_route(self, path: str) -> WaypostError:
-        """The error for a path that is not served."""
+        """Return the error to raise for an unknown path."""

@@ -1,4 +1,4 @@
-"""Answers that are kept until what they show has changed."""
+"""A cache for responses that are derived from registry state."""
 
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
@@ -7,20 +7,20 @@ _Value = TypeVar("_Value")
 
 
 class Cache(Generic[_Value]):
-    """What was made from the state of the registry, by a key that names the request."""
+    """A cache whose entries are only valid for the state that they were computed from."""
 
     def __init__(self, size_max: Callable[[], int]) -> None:
-        """``size_max`` tells how many entries may be kept; beyond that, all are dropped."""
+        """Create a cache that is cleared whenever it reaches ``size_max()`` entries."""
         self._size_max = size_max
         self._cache: dict[Hashable, tuple[object, _Value]] = {}
 
     def get(self, key: Hashable, state: object) -> _Value | None:
-        """Return what was made from exactly this state, or None."""
+        """Return the cached value if it was computed from ``state``, or None."""
         cached = self._cache.get(key)
         return cached[1] if cached is not None and cached[0] == state else None
 
     def put(self, key: Hashable, state: object, value: _Value) -> _Value:
-        """Keep what was made from a state, and return it."""
+        """Cache a value that was computed from ``state``, and return the value."""
         if len(self._cache) >= self._size_max():
             self._cache.clear()
         self._cache[key] = state, value

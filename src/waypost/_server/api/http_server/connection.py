@@ -1,11 +1,13 @@
-"""One connection: requests of HTTP/1.1, and what the application answers, one after the other.
+"""An HTTP/1.1 server connection that passes requests to an ASGI application in order.
 
-llhttp reads the requests (``httptools``), which is Node's parser and strict.  No library serves
-here: Granian writes all names of headers small (see ``exchange``), and uvicorn, which does not,
-bounds no head, loses the bodies of Java's first requests, and costs a read a fifth more.
+Requests are parsed by ``httptools``, which wraps llhttp, the strict parser from Node.js. The
+connection is hand-written because no existing ASGI server fits. Granian lowercases response header
+names, which breaks some scripts (see ``exchange``). Uvicorn does not limit the size of the request
+head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client does), and makes a
+read about 20% more expensive.
 
-Always true: answers leave in the order of their requests; what is not read of a request is never
-taken for the next one; a client that reads nothing holds back its own answers alone.
+Responses are sent in request order. The unread part of a request is never parsed as the next
+request. A client that stops reading only delays its own responses.
 """
 
 import asyncio
@@ -31,19 +33,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("waypost.api.http")
 
 LINGER_S: Final = 2.0
-"""How long a client may go on sending a body that is not read, before the connection is closed."""
+"""How long unread input is discarded before the connection closes.
+
+Closing immediately would reset the connection before the client has read the response.
+"""
 LINGER_BYTES: Final = 2 << 20
-"""How much of such a body it may send."""
+"""The maximum amount of input to discard while closing.
+
+It is twice the default body limit, so a client whose body is slightly too large still receives the
+error.
+"""
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
 
 class HttpConnection(asyncio.Protocol):
-    """A connection, from its first byte to its last."""
+    """The server side of one HTTP connection."""
 
     def __init__(
         self, server: "HttpServer", *, is_tls: bool = False, operator: Principal | None = None
     ) -> None:
-        """All requests are the ``operator``'s, if the connection has proved one."""
+        """Create a connection. If ``operator`` is set, all requests run as that principal."""
         self._server = server
         self._scheme = "https" if is_tls else "http"
         self._dispatcher = server.dispatcher
@@ -51,29 +60,32 @@ class HttpConnection(asyncio.Protocol):
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
         self._common: dict[str, Any] = {"operator": operator}
-        """What the scopes of all its requests have."""
+        """The ASGI scope entries that all requests on this connection share."""
         self._url = b""
         self._headers: list[tuple[bytes, bytes]] = []
         self._method = b""
-        """The method of the request, if the parser does not know it."""
+        """The request's original method, if the parser does not support it."""
         self._head_bytes = 0
-        """The size of a head that is not complete yet, without its first piece."""
+        """The size of the incomplete request head so far, excluding its first chunk."""
         self._is_in_request = False
         self._chunk = b""
-        """What came last, if it is short and began with a request."""
+        """The last chunk received, if it is short and starts a request.
+
+        It is the key for ``RepeatedRequests``.
+        """
         self._replays = False
         self._reading: Exchange | None = None
-        """The request whose body is still arriving."""
+        """The request whose body is still being received."""
         self._exchanges: deque[Exchange] = deque()
-        """Requests that are not answered yet; the first is being answered."""
+        """The pending requests, in order. Only the first is being handled."""
         self._is_discarding = False
-        """Incoming data is thrown away: the connection is about to end."""
+        """True if the connection is closing and further input is discarded."""
         self._lingers_for = LINGER_BYTES
         self._drained: asyncio.Future[None] | None = None
         self._idle_since_s = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
 
-    # Life cycle
+    # Lifecycle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -84,7 +96,7 @@ class HttpConnection(asyncio.Protocol):
             "is_exposed": client_info.is_exposed,
         }
         if self._server.is_full:
-            self._refuse(503, "this node has as many connections as it serves: try another node")
+            self._refuse(503, "This node has reached its connection limit. Try another node.")
             return
         if self._common["operator"] is None:
             self._common["server"] = transport.get_extra_info("sockname")[:2]
@@ -108,7 +120,7 @@ class HttpConnection(asyncio.Protocol):
         self.resume_writing()
 
     def close(self) -> None:
-        """Close it once the present requests are answered."""
+        """Close the connection unless a request is in progress."""
         if self._transport is not None and not self._exchanges:
             self._transport.close()
 
@@ -117,7 +129,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport.abort()
 
     def _look(self) -> None:
-        """Close it if it was idle for too long."""
+        """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = self._server.idle_s
         if not self._exchanges:
             left_s += self._idle_since_s - self._loop.time()
@@ -146,22 +158,26 @@ class HttpConnection(asyncio.Protocol):
         except httptools.HttpParserInvalidMethodError as error:
             found = _UNKNOWN_METHOD.match(data)
             if found is None or was_in_request or len(self._exchanges) != read:
-                self._refuse(400, f"not HTTP/1.1: {error}")
+                self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
                 return
             self._method = found[1]
             self._parser = httptools.HttpRequestParser(self)
             self.data_received(b"PATCH" + data[found.end(1) :])
         except httptools.HttpParserError as error:
-            self._refuse(400, f"not HTTP/1.1: {error}")
+            self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
         if was_in_request and self._is_in_request and self._reading is None:
             self._head_bytes += len(data)
             if self._head_bytes > self._server.head_bytes_max:
-                self._refuse(431, f"headers: at most {self._server.head_bytes_max} bytes are taken")
+                self._refuse(
+                    431,
+                    f"The request headers exceed the limit of {self._server.head_bytes_max} bytes.",
+                )
 
     def _respond_to_repeated(self, data: bytes) -> bool:
-        """Answer a request at once that equals an earlier one, byte for byte, without reading it.
+        """Handle a request without parsing it if it is byte-identical to an earlier request.
 
-        Clients that poll send nothing else, and to read it takes longer than to answer it.
+        Polling clients repeat the same request, and parsing it costs more than responding to it.
+        Return True if the request was handled.
         """
         scope = self._server.repeated.get(data)
         if scope is None:
@@ -210,12 +226,13 @@ class HttpConnection(asyncio.Protocol):
         self._go_on()
 
     def _replay(self, rest: bytes) -> None:
-        """Read a request again that offers another protocol, without that offer.
+        """Parse a request again without its ``Upgrade`` header.
 
-        Java's client offers HTTP/2 with its first requests, and the parser leaves out their bodies.
+        Java's HTTP client offers HTTP/2 in its first requests, and the parser skips the body of an
+        upgrade request.
         """
         if not self._replays or self._parser.get_method() == b"CONNECT":
-            self._refuse(405, "this is no proxy")
+            self._refuse(405, "This server is not a proxy.")
             return
         self._replays = False
         target = self._parser.get_method() + b" " + self._url
@@ -227,7 +244,7 @@ class HttpConnection(asyncio.Protocol):
     def _scope(self) -> Scope:
         url = self._url
         if not url.startswith(b"/") and url != b"*":
-            url = url[url.find(b"/", url.find(b"//") + 2) :]  # http://host/path
+            url = url[url.find(b"/", url.find(b"//") + 2) :]  # Strip "http://host".
         raw_path, _, query = url.partition(b"?")
         method, self._method = self._method or self._parser.get_method(), b""
         decoded = unquote_to_bytes(raw_path) if b"%" in raw_path else raw_path
@@ -246,9 +263,10 @@ class HttpConnection(asyncio.Protocol):
         }
 
     def _go_on(self) -> None:
-        """Answer the next request, and those after it that can be answered at once.
+        """Handle pending requests in order until one of them has to wait.
 
-        It waits while the client leaves earlier answers unread: they would pile up here.
+        Nothing is handled while the write buffer is full, because responses would accumulate in
+        memory.
         """
         while self._exchanges and self._drained is None and not self._is_discarding:
             exchange = self._exchanges[0]
@@ -268,7 +286,7 @@ class HttpConnection(asyncio.Protocol):
             self.pause_reading()
 
     def _go_on_after(self, future: "asyncio.Future[None]") -> None:
-        """Let the first request wait for what its door has asked."""
+        """Suspend the first pending request until the future returned by its API is done."""
         exchange = self._exchanges[0]
         exchange.task = exchange.scope["awaited"] = future
         exchange.scope["awaited_since"] = time.perf_counter()
@@ -283,32 +301,32 @@ class HttpConnection(asyncio.Protocol):
         try:
             await self._dispatcher(exchange.scope, exchange.receive, exchange.send)
         except Exception as error:
-            log.error("a request failed by our own mistake", exc_info=error)
+            log.error("A request failed with an unexpected error.", exc_info=error)
         finally:
             if not exchange.is_over:
                 self.abort()
 
-    # Answers
+    # Responses
 
     def write(self, parts: list[bytes]) -> None:
         if self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(parts)
 
     async def drained(self) -> None:
-        """Wait until the socket has taken what was written."""
+        """Wait until the write buffer has been flushed to the socket."""
         if self._transport is None or self._transport.is_closing():
             return
-        self._transport.set_write_buffer_limits(1, 0)  # at 0, that of TLS waits for ever
+        self._transport.set_write_buffer_limits(1, 0)  # With a limit of 0, TLS would never resume.
         if self._drained is not None:
             await self._drained
 
     def pause_writing(self) -> None:
-        """The client reads more slowly than it is sent."""
+        """Stop handling requests until the client has read the buffered responses."""
         if self._drained is None:
             self._drained = self._loop.create_future()
 
     def resume_writing(self) -> None:
-        """The client has caught up."""
+        """Resume handling requests now that the write buffer has drained."""
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
         self._drained = None
@@ -317,7 +335,7 @@ class HttpConnection(asyncio.Protocol):
             self.resume_reading()
 
     def pause_reading(self) -> None:
-        """Stop reading what the client sends."""
+        """Stop reading from the socket."""
         if self._transport is not None:
             self._transport.pause_reading()
 
@@ -326,18 +344,18 @@ class HttpConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def completed(self, exchange: Exchange) -> None:
-        """An answer has left: go on with the next request, or end."""
+        """Continue with the next request after a response, or close the connection."""
         self._exchanges.popleft()
         if not exchange.keeps or self._server.is_closing or exchange is self._reading:
             self._end()
             return
         self._idle_since_s = self._loop.time()
-        if exchange.task is not None:  # after an answer at once, the caller goes on itself
+        if exchange.task is not None:  # Without a task, the loop in _go_on continues by itself.
             self.resume_reading()
             self._go_on()
 
     def _refuse(self, status: int, why: str) -> None:
-        """Answer something that is not a valid request, and end."""
+        """Send a plain-text error unless a request is pending, then close the connection."""
         if not self._exchanges:
             body = why.encode("ascii", "replace")
             headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
@@ -345,7 +363,7 @@ class HttpConnection(asyncio.Protocol):
         self._end()
 
     def _end(self) -> None:
-        """Close it so that a client that is still sending gets its answer, too."""
+        """Close the connection, lingering if the client is still sending a request."""
         assert self._transport is not None
         is_whole = not self._is_in_request
         self._is_discarding = True
@@ -354,7 +372,7 @@ class HttpConnection(asyncio.Protocol):
         if is_whole or self._transport.is_closing():
             self._transport.close()
         else:
-            if self._transport.can_write_eof():  # TLS ends in both directions at once
+            if self._transport.can_write_eof():  # TLS does not support half-close.
                 self._transport.write_eof()
             self.resume_reading()
             self._loop.call_later(LINGER_S, self._transport.close)

@@ -1,4 +1,4 @@
-"""Clients that hang up before their answer is complete."""
+"""Detect clients that disconnect before their response is complete."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -8,11 +8,11 @@ from starlette.types import Receive
 
 
 class ClientGone(Exception):
-    """The client hung up and needs no answer."""
+    """The client disconnected, so no response is needed."""
 
 
 async def disconnected(receive: Receive) -> None:
-    """Wait until the client has hung up; what is left of its body is thrown away."""
+    """Wait until the client disconnects, discarding the rest of the request body."""
     while (await receive())["type"] != "http.disconnect":
         pass
 
@@ -20,9 +20,9 @@ async def disconnected(receive: Receive) -> None:
 async def run_until_disconnect(
     work: Coroutine[Any, Any, None], receive: Receive, *ends: Coroutine[Any, Any, object]
 ) -> None:
-    """Run ``work`` to its end, or until the client hangs up or one of ``ends`` returns.
+    """Run ``work`` until it finishes, the client disconnects, or one of ``ends`` returns.
 
-    Raises what ``work`` raises.
+    Exceptions from ``work`` propagate to the caller.
     """
     tasks = [asyncio.create_task(each) for each in (work, disconnected(receive), *ends)]
     try:

@@ -1,4 +1,4 @@
-"""The doors that share a port: an ASGI application that finds the one whose path is asked for."""
+"""Authenticate HTTP requests and dispatch them to an API by path prefix."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -24,11 +24,14 @@ from waypost.errors import Unauthenticated, WaypostError
 AnyApi = HttpApi[Any]
 _FOR_EVERYBODY: Final = ("/healthz", "/readyz")
 SEEN_MAX: Final = 2_048
-"""How many doors are kept as somebody may see them; beyond that, all are dropped."""
+"""The maximum number of cached per-identity API copies.
+
+The cache is cleared when full, which bounds its memory regardless of the number of identities.
+"""
 
 
 class ApiDispatcher:
-    """All doors on the HTTP port of one node."""
+    """The ASGI application for a node's HTTP port, which all HTTP-based APIs share."""
 
     def __init__(
         self,
@@ -38,9 +41,10 @@ class ApiDispatcher:
         hosts: Hosts,
         proxies: Proxies | None = None,
     ) -> None:
-        """``mounted`` has the doors by the first segment of their paths; ``main`` has the rest.
+        """Create a dispatcher.
 
-        Requests without a token that were sent to a name which is not one of ``hosts`` are refused.
+        ``mounted`` maps the first path segment to an API, and ``main`` serves all other paths.
+        Requests without a token are rejected unless ``hosts`` allows their Host header.
         """
         self._registry = registry
         self._main = main
@@ -49,13 +53,15 @@ class ApiDispatcher:
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
         self._requests: dict[asyncio.Task[object], tuple[Principal | None, Grants | None]] = {}
-        """Those that are not over yet, whose they are, and what he could do when they began."""
+        """The requests in progress, each with its principal and that principal's grants at the
+        start of the request.
+        """
         self._seen: dict[tuple[str, AnyApi], AnyApi] = {}
-        """Doors as somebody may see them, by the name of his identity."""
+        """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
         self.mode: AuthMode = "open"
 
     def at_once(self, scope: Scope) -> AtOnce:
-        """Answer a request without a body if that needs no task."""
+        """Handle a request that has no body without creating a task, if possible."""
         try:
             if self.mode == "open":
                 self._hosts.check(scope)
@@ -70,7 +76,7 @@ class ApiDispatcher:
             return None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Authenticate a request and pass it to its API."""
         api = self._api_for(scope)
         if api.preflight is not None and scope["method"] == "OPTIONS":
             await api.preflight(scope, receive, send)
@@ -93,7 +99,7 @@ class ApiDispatcher:
         self._requests[task] = principal, None if principal is None else principal.identity.grants
         PRINCIPAL.set(
             principal
-        )  # also to None: a task begins with the context of the request before it
+        )  # Set this even if it is None, because the task inherits the previous request's context.
         PROTOCOL.set(api.name)
         try:
             if principal is not None:
@@ -106,7 +112,7 @@ class ApiDispatcher:
             del self._requests[task]
 
     def _principal_of(self, scope: Scope, token_hashes: Sequence[bytes] = ()) -> Principal | None:
-        """Find out for whom a request is; raises the error that refuses it."""
+        """Authenticate a request and return its principal, or raise the error that rejects it."""
         principal: Principal | None = scope.get("operator")
         if principal is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
             headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
@@ -117,14 +123,14 @@ class ApiDispatcher:
                 token_of(scope, headers) if self.mode == "enforced" else sent_token(headers),
                 token_hashes,
             )
-        if principal is None or not principal.has_token:  # a page in a browser has none
+        if principal is None or not principal.has_token:  # A DNS rebinding attacker has no token.
             self._hosts.check(scope)
         return principal
 
     async def _handle_as_principal(
         self, principal: Principal, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        """Answer within his limits, and tell the audit trail if he is denied."""
+        """Handle a request within the principal's limits, and log it if it is denied."""
         usage, taken = principal.usage, 0
 
         async def receive_counted() -> Message:
@@ -149,14 +155,17 @@ class ApiDispatcher:
                 usage.give_back(UNFINISHED, taken)
 
     def _one_word(self, path: str) -> PlainTextResponse:
-        """Answer a health check.  Kubelets have no token, and one word tells a stranger nothing."""
+        """Return a one-word health check response.
+
+        Kubelets send no token, so the response must not reveal any details.
+        """
         if path == "/healthz":
             return PlainTextResponse("alive\n")
         is_ready, _ = self._registry.is_ready()
         return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
 
     def _filtered_for(self, principal: Principal | None, api: AnyApi) -> AnyApi:
-        """The door as a caller may see it: the same for all of his requests."""
+        """Return a copy of the API filtered by the principal's grants, cached per identity."""
         if principal is None or principal.identity.grants.admin:
             return api
         key = principal.identity.name, api
@@ -168,7 +177,7 @@ class ApiDispatcher:
         return seen
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """The mode or an identity has changed: end the requests that may not go on."""
+        """Apply a mode or identity change, canceling the requests whose access has changed."""
         self.mode = mode
         self._seen.clear()
         for task, (principal, grants) in self._requests.items():
@@ -182,12 +191,12 @@ class ApiDispatcher:
                 task.cancel()
 
     def close(self) -> None:
-        """Let every door answer what waits there, and end its streams."""
+        """Complete the waiting requests and end the streams of every API."""
         for api in (self._main, *self._mounted.values()):
             api.close()
 
     def abandon(self) -> None:
-        """Drop the requests that are not over yet."""
+        """Cancel all requests in progress."""
         for task in self._requests:
             task.cancel()
 

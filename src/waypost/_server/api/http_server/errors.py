@@ -1,7 +1,7 @@
-"""The errors: what may be wrong with a request over HTTP before anybody knows what it asks for.
+"""HTTP-level errors, and the mapping from errors to status codes and headers.
 
-Each door tells these in the words of its own protocol; one that has none for them tells every error
-as plain text.  The status and the headers of an error are the same for all doors but Consul's.
+Each API formats errors according to its own protocol, with plain text as the default. All APIs
+except the Consul API use the status codes and headers defined here.
 """
 
 import math
@@ -27,57 +27,60 @@ from waypost.errors import (
     WaypostError,
 )
 
-_INTERNAL: Final = "the server failed at this request, and logged why"
+_INTERNAL: Final = "An internal error occurred. See the server log for details."
 
 
 class UnknownRoute(Invalid):
-    """Nothing is served at that path."""
+    """No route matches the request path."""
 
     code = "not-found"
 
 
 class WrongMethod(Invalid):
-    """The path is served, and not with that method."""
+    """The path exists but does not support the request method."""
 
     code = "method-not-allowed"
 
     def __init__(self, method: str, allowed: Iterable[str]) -> None:
         self.allow = ", ".join(sorted(allowed))
-        super().__init__(f"{method[:20]} is not allowed here: use {self.allow}", field="method")
+        super().__init__(
+            f"The method {method[:20]} is not allowed for this path. Use one of: {self.allow}.",
+            field="method",
+        )
 
 
 class CrossSite(Invalid):
-    """A page of another site tries to change something here, by way of somebody's browser."""
+    """A browser sent a write request on behalf of a page from another origin."""
 
     code = "cross-site"
 
 
 class UnknownHost(Invalid):
-    """The request was sent to a name that may be somebody else's."""
+    """The Host header is not a known name of this registry, which may indicate DNS rebinding."""
 
     code = "unknown-host"
 
 
 class BodyTooSlow(Invalid):
-    """The body did not arrive in time."""
+    """The request body did not arrive within the timeout."""
 
     code = "body-too-slow"
 
 
 class BodyTooLarge(Invalid):
-    """The body is larger than is taken."""
+    """The request body exceeds the size limit."""
 
     code = "body-too-large"
 
 
 class UrlTooLong(Invalid):
-    """The path and query are longer than is taken."""
+    """The path and query exceed the length limit."""
 
     code = "url-too-long"
 
 
 class HeadTooLarge(Invalid):
-    """The headers are larger than is taken."""
+    """The request headers exceed the size limit."""
 
     code = "headers-too-large"
 
@@ -108,26 +111,26 @@ STATUSES: Final[dict[type[WaypostError], int]] = {
 
 
 def status_of(error: WaypostError) -> int:
-    """The status of an error: its own, or that of its nearest base class that has one."""
+    """Return the HTTP status for the error's class, or for its nearest mapped base class."""
     return next(STATUSES[kind] for kind in type(error).__mro__ if kind in STATUSES)
 
 
 def headers_of(error: Exception) -> dict[str, str]:
-    """The headers that tell a client, or a proxy, how to go on after an error."""
+    """Return the response headers that an error requires, such as Allow or Retry-After."""
     headers: dict[str, str] = {}
     if isinstance(error, WrongMethod):
         headers["allow"] = error.allow
     if isinstance(error, Unauthenticated):
-        headers["www-authenticate"] = "Bearer"  # not Basic: a browser would then keep the token
+        headers["www-authenticate"] = "Bearer"  # With Basic, browsers would store the token.
     if isinstance(error, Overloaded):
         headers["retry-after"] = str(math.ceil(error.retry_after))
     if isinstance(error, BodyTooSlow | BodyTooLarge):
-        headers["connection"] = "close"  # the rest of the body is not read
+        headers["connection"] = "close"  # The rest of the body will not be read.
     return headers
 
 
 def error_response(error: Exception) -> Response:
-    """Answer with an error as plain text; the details of an unexpected one stay in the log."""
+    """Return a plain-text error response, hiding the details of unexpected exceptions."""
     if not isinstance(error, WaypostError):
         return Response(_INTERNAL + "\n", 500, media_type="text/plain")
     return Response(error.message + "\n", status_of(error), headers_of(error), "text/plain")

@@ -1,7 +1,7 @@
-"""One request and its answer, between a connection and an application of ASGI.
+"""Adapt one HTTP request and its response to the ASGI interface.
 
-The names of headers are written as Go's servers write them, ``X-Consul-Index``: scripts look for
-them in that case.
+Response header names are capitalized as Go's HTTP server does it, for example ``X-Consul-Index``,
+because some scripts match them case-sensitively.
 """
 
 import asyncio
@@ -20,14 +20,17 @@ if TYPE_CHECKING:
     from waypost._server.api.http_server.connection import HttpConnection
 
 BODY_BYTES_HELD: Final = 65_536
-"""No more of a body is read from the socket before the application has taken this much."""
+"""Reading pauses when more than this much of a request body is buffered.
+
+Typical bodies are smaller and are passed to the application whole.
+"""
 _OF_BODIES: Final = (b"content-length", b"transfer-encoding")
 _NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
 _STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
 
 
 class Exchange:
-    """One request and its answer: the two callables of ASGI."""
+    """One request and its response, providing the ASGI ``receive`` and ``send`` callables."""
 
     __slots__ = (
         "_body", "_body_size", "_connection", "_has_all", "_has_delivered_body", "_is_chunked",
@@ -38,11 +41,11 @@ class Exchange:
     def __init__(self, connection: "HttpConnection", scope: Scope, *, keeps: bool) -> None:
         self.scope = scope
         self.keeps = keeps
-        """Whether the connection stays open after it."""
+        """True if the connection stays open after the response."""
         self.has_body = not dict(scope["headers"]).keys().isdisjoint(_OF_BODIES)
         self.is_over = False
         self.task: asyncio.Future[None] | None = None
-        """What answers it, or what its answer waits for."""
+        """The task that handles the request, or the future that the request is waiting for."""
         self._connection = connection
         self._body = bytearray()
         self._body_size = 0
@@ -53,7 +56,7 @@ class Exchange:
         self._start: Message | None = None
         self._is_chunked = False
 
-    # The request
+    # Request
 
     def feed(self, body: bytes) -> None:
         self._body += body
@@ -65,16 +68,16 @@ class Exchange:
     def complete(self) -> None:
         self._has_all = True
         if len(self._body) == self._body_size <= BODY_BYTES_HELD:
-            self.scope["body"] = bytes(self._body)  # whoever reads it need not watch the time
+            self.scope["body"] = bytes(self._body)  # Lets read_body skip its timeout.
         self._wake()
 
     def leave(self) -> None:
-        """The client is gone."""
+        """Mark the client as disconnected and wake the application."""
         self._is_gone = True
         self._wake()
 
     async def receive(self) -> Message:
-        """Give the application the body as it arrives, and then the client's disconnect."""
+        """Return the next chunk of the request body, or wait for the disconnect event."""
         if self._wants_100 and not self._has_all and not self._body:
             self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
         self._wants_100 = False
@@ -93,17 +96,17 @@ class Exchange:
         if self._news is not None and not self._news.done():
             self._news.set_result(None)
 
-    # The answer
+    # Response
 
     def respond(self, response: BufferedResponse) -> None:
-        """Send a complete answer."""
+        """Send a complete response."""
         self.is_over = True
         head = self._head(response.status_code, response.headers, len(response.body))
         self._connection.write([head, response.body])
         self._connection.completed(self)
 
     async def send(self, message: Message) -> None:
-        """Send a part of the answer; returns once the client can take more."""
+        """Send one ASGI response message, and wait for the buffer to drain if more will follow."""
         if self._is_gone or self.is_over:
             return
         if message["type"] == "http.response.start":
@@ -128,19 +131,21 @@ class Exchange:
             await self._connection.drained()
 
     def _head(self, status: int, headers: Iterable[Header], length: int | None) -> bytes:
-        """The head of the answer; ``length`` is that of its body, or None if more will come."""
+        """Encode the response head. ``length`` is the body size, or None if it is not yet known."""
         scope = self.scope
         request = scope["method"], scope["http_version"], self.keeps
         head, self.keeps, self._is_chunked = _framed(status, tuple(headers), length, request)
         return head + _date(int(time.time()))
 
 
-@functools.lru_cache(256)  # most answers have the headers of an earlier one
+@functools.lru_cache(256)  # Most responses repeat the headers of an earlier response.
 def _framed(
     status: int, given: tuple[Header, ...], length: int | None, request: tuple[str, str, bool]
 ) -> tuple[bytes, bool, bool]:
-    """A head with the headers that tell where its body ends; whether the connection then stays
-    open, and whether the body goes in chunks."""
+    """Add the framing headers and encode the response head, without its Date header.
+
+    Return the head, whether the connection stays open, and whether the body is chunked.
+    """
     method, http_version, keeps = request
     headers, is_chunked = list(given), False
     has_length = any(name == b"content-length" for name, _ in headers)
@@ -162,7 +167,7 @@ def _framed(
 
 
 class _Names(dict[bytes, bytes]):
-    """The names of headers as they are sent, by their lower-case names."""
+    """A cache that maps lowercase header names to their capitalized wire form."""
 
     def __missing__(self, name: bytes) -> bytes:
         written = self[name] = name.title() + b": "
@@ -178,7 +183,7 @@ def _date(second: int) -> bytes:
 
 
 def head_of_repeated(response: BufferedResponse) -> bytes:
-    """The head of the answer to a GET of HTTP/1.1, on a connection that stays open."""
+    """Encode the response head for an HTTP/1.1 GET request on a keep-alive connection."""
     headers, request = tuple(response.headers), ("GET", "1.1", True)
     return _framed(response.status_code, headers, len(response.body), request)[0] + _date(
         int(time.time())
@@ -186,13 +191,13 @@ def head_of_repeated(response: BufferedResponse) -> bytes:
 
 
 def head_of(status: int, headers: Iterable[Header]) -> bytes:
-    """Write the head of an answer."""
+    """Encode a response head with the given headers and the current date."""
     return _written(status, headers) + _date(int(time.time()))
 
 
 def _written(status: int, headers: Iterable[Header]) -> bytes:
-    """The head of an answer, up to its date."""
+    """Encode the status line and headers, without the Date header and the final blank line."""
     lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
-    # A value that repeats what a client sent must not start a new header or another response.
+    # Replace CR, LF and NUL, so that a value echoed from the request cannot inject headers.
     lines += [_names[name] + value.translate(_NOT_IN_VALUES) for name, value in headers]
     return b"\r\n".join([*lines, b""])

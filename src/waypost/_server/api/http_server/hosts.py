@@ -1,11 +1,11 @@
-"""To which names a request may be sent: the guard against DNS rebinding.
+"""Check the Host header to protect against DNS rebinding.
 
-A page of any site can have its own name point at this machine.  For the browser its requests are
-then of the same origin: it reads the answers, and asks for no permission to write.  What gives such
-a request away is its ``Host``, which is the name that the page came from.  So a request is answered
-if its host is an address, a name that nobody can own in public DNS, or a name that is configured.
+Any website can point its own domain at this machine. The browser then treats the site's requests to
+the registry as same-origin, so the page can read and write freely. Such requests still carry the
+site's domain in ``Host``. A request is therefore only accepted if its host is an IP address, a name
+that cannot be registered in public DNS, or a configured name.
 
-What is forwarded by a proxy (``X-Forwarded-Host``) is not looked at: any page may send it.
+``X-Forwarded-Host`` is ignored, because any page can set it.
 """
 
 import functools
@@ -24,29 +24,37 @@ from waypost._server.api.http_server.errors import UnknownHost
 log = logging.getLogger("waypost.api.http")
 
 PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", "test")
-"""Nobody can register a name below these: RFC 6761, 6762 and 8375, ICANN's resolution of 2024 on
-``internal``, and ``svc``, as Kubernetes writes the names of its services in short."""
+"""Domains under which names cannot be registered publicly.
+
+The sources are RFC 6761, 6762 and 8375, and ICANN's 2024 resolution on ``internal``. Kubernetes
+uses ``svc`` in short service names.
+"""
 _NO_TOP_LEVEL: Final = re.compile(r"(?!xn--)[a-z]*[0-9_-][a-z0-9_-]*")
 _SIOCGIFADDR: Final = 0x8915
-"""See netdevice(7)."""
+"""The ioctl that returns an interface's IPv4 address. See netdevice(7)."""
 _CACHE_MAX: Final = 1_024
+"""The number of cached host decisions.
+
+Clients choose the Host header, so the cache must be bounded.
+"""
 _LOGGED_MAX: Final = 100
+"""The number of distinct rejected hosts to log, so that an attacker cannot flood the log."""
 
 
 class Hosts:
-    """The names that one registry has."""
+    """The host names under which the registry accepts requests."""
 
     def __init__(self, names: Iterable[str] = (), domains: Iterable[str] = ()) -> None:
-        """``names`` are taken as they are, and of ``domains`` every name below them."""
+        """Allow exactly the given ``names``, and every subdomain of ``domains``."""
         self._names = frozenset(map(_bare, names))
         self._ends = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
         self._refused: set[bytes] = set()
         self._is_known = functools.lru_cache(_CACHE_MAX)(self._judge)
 
     def check(self, scope: Scope) -> None:
-        """Raise ``UnknownHost`` for a request that was sent to a name that is not the registry's.
+        """Raise ``UnknownHost`` if the request's Host header is not allowed.
 
-        A request without a host (HTTP/1.0) comes from no browser.
+        Requests without a Host header (HTTP/1.0) are allowed, because browsers always send one.
         """
         for name, value in scope["headers"]:
             if name == b"host" and not self._is_known(value):
@@ -61,23 +69,23 @@ class Hosts:
         if host not in self._refused and len(self._refused) < _LOGGED_MAX:
             self._refused.add(host)
             log.warning(
-                "a request was refused because it was sent to the host %r: if that is a name of "
-                "this registry, start it with --public-name; if not, a page in somebody's browser "
-                "may have tried to use the registry",
+                "Rejected a request for the unknown host %r. If this name belongs to the "
+                "registry, start the server with --public-name. Otherwise, a web page may have "
+                "attempted a DNS rebinding attack.",
                 name,
             )
         return UnknownHost(
-            f"host: {name!r} is not known as a name of this registry: use its address, or start it "
-            "with --public-name and that name. Without this check any web page could point its "
-            "name here, and read and change what is registered",
+            f"The host {name!r} is not a known name of this registry. Use the registry's IP "
+            "address, or start the server with --public-name and this name. This check keeps web "
+            "pages from accessing the registry through DNS rebinding.",
             field="host",
         )
 
 
 def names_of_this_machine() -> set[str]:
-    """Its host name, and the names that its own table gives beside that.
+    """Return this machine's host name and its aliases from /etc/hosts.
 
-    No resolver is asked: the operator of the network could answer with any name.
+    DNS is not queried, because the network's operator could return any name.
     """
     own = socket.gethostname().lower()
     names = {own}
@@ -90,28 +98,32 @@ def names_of_this_machine() -> set[str]:
 
 
 def addresses_of_this_machine() -> set[str]:
-    """One of each network interface, or none where the system does not tell as Linux does."""
-    from fcntl import ioctl  # Windows has none
+    """Return the IPv4 address of each network interface. The result may be empty outside Linux."""
+    from fcntl import ioctl  # Not available on Windows.
 
     found: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
-            with suppress(OSError):  # it has none
+            with suppress(OSError):  # The interface has no IPv4 address.
                 result = ioctl(sock, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
                 found.add(socket.inet_ntoa(result[20:24]))
     return found
 
 
 def _bare(host: str) -> str:
-    """The name without its port; nothing useful is left of an IPv6 address, which is no name."""
+    """Return the lowercase host name without its port and trailing dot.
+
+    An IPv6 address is cut at its first colon, which is harmless because the rest is not a public
+    name.
+    """
     return host.strip().lower().partition(":")[0].rstrip(".")
 
 
 def _is_public(name: str) -> bool:
-    """Whether it can be owned in public DNS.
+    """Return True if the name could be registered in public DNS.
 
-    Top-level domains are letters alone, or begin with ``xn--`` (RFC 3696, section 2): so addresses
-    are none, and neither are the names of containers' networks, such as ``registry.shop_default``.
+    A top-level domain consists of letters only or starts with ``xn--`` (RFC 3696, section 2). This
+    excludes IP addresses and container network names such as ``registry.shop_default``.
     """
     _, dot, last = name.rpartition(".")
     return bool(dot) and not _NO_TOP_LEVEL.fullmatch(last)

@@ -1,4 +1,7 @@
-"""Serves root and the node's own user on its unix socket (``transport.operator_socket``)."""
+"""Serve the operator socket, a Unix socket for root and the user that runs the node.
+
+See ``transport.operator_socket`` for how the socket is created and its users are identified.
+"""
 
 import asyncio
 from pathlib import Path
@@ -23,7 +26,7 @@ _ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class OperatorServer:
-    """The socket of one node."""
+    """The server for a node's operator socket."""
 
     def __init__(self, node: Node, native_address: str, http: HttpServer | None) -> None:
         self.node = node
@@ -34,7 +37,7 @@ class OperatorServer:
         self._files: list[Path | None] = []
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
-        """Listen.  With ``is_default``, commands that name no registry come here."""
+        """Start listening. With ``is_default``, CLI commands use this node by default."""
         self._files = [Path(data_dir) / SOCKET_FILE]
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)
@@ -43,7 +46,7 @@ class OperatorServer:
             self._files.append(link_socket(data_dir, self._host))
 
     def connection_string(self, uid: int) -> str:
-        """The connection string of an operator."""
+        """Return a connection string with an operator token for the given user id."""
         token = operator_token(self.node.operator_keys[0], uid)
         return connection_text(
             token, [join_host_port(self._host, self._port)], self.node.fingerprint
@@ -57,7 +60,7 @@ class OperatorServer:
 
 
 class _FirstBytes(asyncio.Protocol):
-    """A connection until it is known whether it speaks HTTP."""
+    """Reads a connection's first bytes to detect a connection string request or HTTP."""
 
     def __init__(self, server: OperatorServer) -> None:
         self._server = server

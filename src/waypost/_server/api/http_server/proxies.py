@@ -1,4 +1,4 @@
-"""Proxies whose word is believed about who a client is, and whether it came by TLS."""
+"""Recover the client's address and scheme from the headers set by trusted proxies."""
 
 from collections.abc import Collection
 from ipaddress import ip_network
@@ -12,24 +12,25 @@ _OF_PROXIES: Final = (b"forwarded", b"x-forwarded-for", b"via")
 
 
 class Proxies:
-    """The networks of ``serve --proxy-from``."""
+    """The trusted proxy networks, as configured with ``serve --proxy-from``."""
 
     def __init__(self, networks: Collection[str] = ()) -> None:
         self.networks = [ip_network(each, strict=False) for each in networks]
 
     def as_sent(self, scope: Scope) -> Scope:
-        """A request as its client has sent it, if it came through one of these."""
+        """Return the scope with the original client's address and scheme if a proxy is trusted."""
         if not self._has(scope["client"][0]):
             return scope
         is_tls = _values(scope, b"x-forwarded-proto")[-1:] == ["https"]
         if is_tls:
             scope = {**scope, "scheme": "https"}
         hops = _values(scope, b"x-forwarded-for")
-        # Each proxy appends one.  What stands before the last that is no proxy may be made up.
+        # Each proxy appends one address. Use the last address that is not a trusted proxy, because
+        # the client may have forged the earlier entries.
         while len(hops) > 1 and self._has(hops[-1]):
             hops.pop()
         client = read_address(hops[-1]) if hops else None
-        if client is None or client.is_loopback:  # that is the loopback of another machine
+        if client is None or client.is_loopback:  # Don't trust another machine's loopback.
             return scope
         return {
             **scope,

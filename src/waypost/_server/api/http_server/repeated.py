@@ -1,7 +1,7 @@
-"""Requests that are known by their bytes.
+"""A cache of parsed requests, keyed by their raw bytes.
 
-Clients that poll send the same bytes again and again, and to read those takes longer than to answer
-them.
+Polling clients send the same bytes repeatedly, and parsing a request costs more than responding to
+it from a cache.
 """
 
 from typing import Final
@@ -9,21 +9,29 @@ from typing import Final
 from starlette.types import Scope
 
 REPEATED_BYTES_MAX: Final = 1_024
+"""The size of the largest request to cache.
+
+Polling requests are short, and the limit keeps the cache keys within 1 MiB in total.
+"""
 _REPEATED_MAX: Final = 1_024
+"""The maximum number of cached requests.
+
+Clients choose the keys, so the cache is cleared when it is full.
+"""
 _OF_CONNECTION: Final = ("client", "server", "client_info", "is_exposed", "operator")
-"""The next connection that sends the same bytes may be somebody else's."""
+"""Scope entries that are not cached, because a different client may send the same bytes."""
 _HEAD_END: Final = b"\r\n\r\n"
 
 
 class RepeatedRequests:
-    """Requests as they came, each a whole chunk, that were read before and answered at once."""
+    """The ASGI scopes of requests that arrived in one chunk and were handled without a task."""
 
     def __init__(self) -> None:
         self._scopes: dict[bytes, Scope] = {}
         self.get = self._scopes.get
 
     def keep(self, data: bytes, scope: Scope) -> None:
-        """Keep what a chunk was read as, if it holds one request and nothing else."""
+        """Cache the scope if ``data`` is exactly one HTTP/1.1 request without a body."""
         is_one = data.endswith(_HEAD_END) and data.count(_HEAD_END) == 1
         if is_one and scope["http_version"] == "1.1":
             if len(self._scopes) >= _REPEATED_MAX:

@@ -1,8 +1,8 @@
-"""Reading a request: its head, its parameters and its body, each within limits.
+"""Validate and read the head, query parameters and body of an HTTP request.
 
-Nothing is taken on trust and nothing is ignored: what is too large, too slow, malformed or unknown
-is refused with the field, the limit and the remedy.  A client that sends a byte a second holds a
-task and a few bytes for ``BODY_TIMEOUT_S`` at most.
+Input that is too large, too slow, malformed or unknown is rejected with an error that names the
+field and the limit. A client that sends its body slowly holds a task for at most
+``BODY_TIMEOUT_S``.
 """
 
 import asyncio
@@ -28,12 +28,19 @@ from waypost._server.api.http_server.errors import (
 from waypost.errors import Invalid, did_you_mean, none_of
 
 URL_BYTES_MAX: Final = 8192
+"""The maximum length of the path and query. It matches the default request line limit of nginx."""
 HEAD_BYTES_MAX: Final = 32_768
+"""The maximum total size of the headers. It matches the default of nginx (four 8 KiB buffers)."""
 BODY_BYTES_MAX: Final = 1 << 20
+"""The default limit for request bodies. It matches nginx's default ``client_max_body_size``."""
 BODY_TIMEOUT_S: Final = 10.0
+"""The time allowed for receiving a whole body.
+
+It is enough for the largest body at 1 Mbit/s, and limits how long a slow client holds a task.
+"""
 
 _RELAYED: Final = ("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER)
-"""Headers of requests that are sent on behalf of others: by a proxy, a browser, a health check."""
+"""Headers that mark a request as relayed by a proxy, a browser or a health check."""
 _OF_BROWSERS: Final = frozenset((b"origin", b"sec-fetch-site"))
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")
@@ -41,39 +48,42 @@ _TYPE = TypeVar("_TYPE")
 
 
 def check_head(scope: Scope) -> None:
-    """Refuse what is wrong with a request before its path and its body are looked at."""
+    """Reject a request whose URL or headers are malformed or too large."""
     path: bytes = scope["raw_path"]
     query: bytes = scope["query_string"]
     if len(path) + len(query) > URL_BYTES_MAX:
         raise UrlTooLong(
-            f"url: {len(path) + len(query)} bytes, at most {URL_BYTES_MAX} are taken", field="url"
+            f"The URL has {len(path) + len(query)} bytes, but the limit is {URL_BYTES_MAX}.",
+            field="url",
         )
     if _BROKEN_ESCAPE.search(path) or (query and _BROKEN_ESCAPE.search(query)):
         raise Invalid(
-            "url: a '%' is not followed by two hexadecimal digits: write a literal one as %25",
+            "The URL contains a '%' that is not followed by two hexadecimal digits. Encode a "
+            "literal '%' as %25.",
             field="url",
         )
     if "\ufffd" in scope["path"]:
-        raise Invalid("url: the path is not UTF-8 once it is percent-decoded", field="url")
+        raise Invalid("The URL path is not valid UTF-8 after percent-decoding.", field="url")
     size = sum(map(len, chain.from_iterable(scope["headers"])))
     if size > HEAD_BYTES_MAX:
         raise HeadTooLarge(
-            f"headers: {size} bytes, at most {HEAD_BYTES_MAX} are taken", field="headers"
+            f"The request headers have {size} bytes, but the limit is {HEAD_BYTES_MAX}.",
+            field="headers",
         )
 
 
 def sender_of(client: str, headers: Mapping[str, str]) -> str:
-    """The address of whoever sends a request; empty if ``client`` sends it for somebody else."""
+    """Return the ``client`` address, or "" if the headers show that the request was relayed."""
     return "" if any(name in headers for name in _RELAYED) else client
 
 
 def check_origin(request: Request) -> None:
-    """Refuse to change anything for a page of another site.
+    """Reject a write request that a browser sent for a page from another origin.
 
-    A registry on the loopback address needs no token, so any page in a browser on the same machine
-    could otherwise write to it: browsers send such a POST without asking first.  They say whose
-    page it comes from: by ``Sec-Fetch-Site``, which also holds behind a proxy that changes the
-    host, or else by ``Origin`` (Fetch standard, section 3.1; W3C Fetch Metadata, section 2.4).
+    A registry on a loopback address requires no token, and browsers send simple POST requests
+    without a preflight, so any web page could otherwise write to the registry. ``Sec-Fetch-Site``
+    is preferred, because it also works behind a proxy that rewrites the host. ``Origin`` is the
+    fallback (Fetch standard, section 3.1; W3C Fetch Metadata, section 2.4).
     """
     if _OF_BROWSERS.isdisjoint(dict(request.scope["headers"])):
         return
@@ -86,14 +96,14 @@ def check_origin(request: Request) -> None:
         is_own = origin is None or urlsplit(origin).netloc == headers.get("host")
     if not is_own:
         raise CrossSite(
-            f"origin: a page of {(origin or 'another site')[:100]!r} may not change what is "
-            "registered here",
+            f"A page from {(origin or 'another site')[:100]!r} may not modify this registry, "
+            "because cross-origin writes are not allowed.",
             field="origin",
         )
 
 
 async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
-    """The whole body; raises ``ClientGone`` if it never comes to its end."""
+    """Read the whole request body. Raise ``ClientGone`` if the client disconnects first."""
     whole: bytes | None = request.scope.get("body")
     if whole is not None:
         return whole
@@ -117,22 +127,24 @@ async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
                     return b"".join(parts)
     except TimeoutError:
         raise BodyTooSlow(
-            f"body: {size} bytes came within {BODY_TIMEOUT_S:g} s, and not the rest", field="body"
+            f"The request body was incomplete after {BODY_TIMEOUT_S:g} s. Only {size} bytes were "
+            "received.",
+            field="body",
         ) from None
 
 
 def query_pairs(query: bytes) -> list[tuple[str, str]]:
-    """The names and values of a query, decoded, in their order."""
+    """Parse a query string into decoded name-value pairs, preserving their order."""
     try:
         return parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict")
     except UnicodeDecodeError:
         raise Invalid(
-            "url: the query is not UTF-8 once it is percent-decoded", field="url"
+            "The URL query is not valid UTF-8 after percent-decoding.", field="url"
         ) from None
 
 
 class Parameters:
-    """The query parameters of a request, each known by name."""
+    """The query parameters of a request. Unknown names are rejected on construction."""
 
     __slots__ = ("_values",)
 
@@ -141,48 +153,54 @@ class Parameters:
         for name, value in query_pairs(query):
             if name not in known and not (name.startswith("meta.") and "meta.*" in known):
                 raise Invalid(
-                    f"{name[:80]!r} is not a parameter here; known are: {listed(known)}"
+                    f"Unknown parameter {name[:80]!r}. The valid parameters are: {listed(known)}."
                     + did_you_mean(name, known),
                     field=name[:80],
                 )
             self._values.setdefault(name, []).append(value)
 
     def all(self, name: str) -> list[str]:
-        """Every value given under ``name``."""
+        """Return all values of a repeatable parameter."""
         return self._values.get(name, [])
 
     def one(self, name: str, default: str = "") -> str:
-        """The value given under ``name``, which may be given once."""
+        """Return the value of a parameter. Raise ``Invalid`` if it appears more than once."""
         values = self._values.get(name)
         if values is None:
             return default
         if len(values) > 1:
-            raise Invalid(f"{name}: given {len(values)} times, give it once", field=name)
+            raise Invalid(
+                f"The parameter {name!r} appears {len(values)} times. Pass it only once.",
+                field=name,
+            )
         return values[0]
 
     def choice(self, name: str, choices: Collection[_TYPE], default: _TYPE) -> _TYPE:
-        """The value given under ``name``, which must be one of ``choices``."""
+        """Return the value of a parameter, which must be one of ``choices``."""
         value = self.one(name, cast("str", default))
         if value not in choices:
-            raise Invalid(f"{name}: {none_of(value, map(str, choices))}", field=name)
+            raise Invalid(
+                f"The parameter {name!r} is invalid. {none_of(value, map(str, choices))}",
+                field=name,
+            )
         return cast("_TYPE", value)
 
     def number(self, name: str, default: int = 0) -> int:
-        """The whole number given under ``name``."""
+        """Return the value of a parameter as a non-negative integer."""
         return read_number(name, self.one(name, str(default)))
 
     def duration_ms(self, name: str, default: int) -> int:
-        """The duration given under ``name``, in milliseconds."""
+        """Return the value of a duration parameter in milliseconds."""
         value = self.one(name)
         if name not in self._values:
             return default
         try:
             return round(parse_duration(value) * 1000)
         except ValueError as error:
-            raise Invalid(f"{name}: {error}", field=name) from None
+            raise Invalid(f"The parameter {name!r} is invalid. {error}", field=name) from None
 
     def pairs(self, prefix: str) -> dict[str, str]:
-        """What is given as ``prefix`` and a key, by key."""
+        """Return the parameters whose names start with ``prefix``, with the prefix removed."""
         return {
             name.removeprefix(prefix): self.one(name)
             for name in self._values
@@ -191,19 +209,24 @@ class Parameters:
 
 
 def read_number(name: str, text: str) -> int:
-    """A whole number, not negative."""
+    """Parse a non-negative integer. ``name`` is the field to report in the error."""
     if not _NUMBER.fullmatch(text):
-        raise Invalid(f"{name}: {text[:80]!r} is not a whole number of up to 18 digits", field=name)
+        raise Invalid(
+            f"The value of {name!r} must be a non-negative integer of at most 18 digits, not "
+            f"{text[:80]!r}.",
+            field=name,
+        )
     return int(text)
 
 
 def _too_large(size: int, limit: int) -> BodyTooLarge:
     return BodyTooLarge(
-        f"body: {size} bytes, at most {limit} are taken: send several requests",
+        f"The request body has {size} bytes, but the limit is {limit}. Split it into several "
+        "requests.",
         field="body",
     )
 
 
 def listed(names: Collection[object]) -> str:
-    """Names for a message."""
+    """Join names with commas for an error message, or return "none" if there are no names."""
     return ", ".join(map(str, names)) or "none"

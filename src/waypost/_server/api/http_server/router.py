@@ -1,7 +1,7 @@
-"""Finds the route of a request: which handler answers a method at a path.
+"""Match request paths to routes.
 
-A path is written as in OpenAPI: ``{name}`` stands for one segment.  What may stand there instead,
-more than a segment or nothing, is told to the router by the parameter's name.
+Paths use OpenAPI syntax, where ``{name}`` matches one segment. A parameter can be given its own
+regular expression, for example to match several segments or an empty string.
 """
 
 import re
@@ -13,12 +13,12 @@ import msgspec
 
 _Handler = TypeVar("_Handler")
 _PARAMETER: Final = re.compile(r"{(\w+)}")
-_SEGMENT: Final = "[^/]++"  # possessive: there is nothing to gain by a shorter one
+_SEGMENT: Final = "[^/]++"  # Possessive, because backtracking cannot produce a match.
 _NO_PATTERNS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class Route(msgspec.Struct, Generic[_Handler], frozen=True):
-    """One method at one path, and its handler."""
+    """An HTTP method and path with their handler."""
 
     method: str
     path: str
@@ -30,7 +30,7 @@ _Route = TypeVar("_Route", bound=AnyRoute)
 
 
 class PathRoutes(Generic[_Route]):
-    """One path, and its routes by method."""
+    """The routes that share one path, keyed by method."""
 
     __slots__ = ("methods", "path", "pattern")
 
@@ -38,23 +38,23 @@ class PathRoutes(Generic[_Route]):
         self.path = path
         self.methods: dict[str, _Route] = {}
         pattern = ""
-        for position, part in enumerate(_PARAMETER.split(path)):  # text and names by turns
+        for position, part in enumerate(_PARAMETER.split(path)):  # Literals and names alternate.
             is_name = position % 2
             pattern += f"(?P<{part}>{patterns.get(part, _SEGMENT)})" if is_name else re.escape(part)
         self.pattern = re.compile(pattern, re.DOTALL)
 
 
 class Router(Generic[_Route]):
-    """All routes of a door.
+    """The route table of one API.
 
-    A path without parameters comes first, then those with the longest text before their first
-    parameter, and among these the one that was given first.
+    Paths without parameters have the highest priority, followed by the paths with the longest
+    literal prefix. Ties are resolved in definition order.
     """
 
     def __init__(
         self, routes: Iterable[_Route], patterns: Mapping[str, str] = _NO_PATTERNS
     ) -> None:
-        """``patterns``: regular expressions of parameters that are not one segment, by name."""
+        """Create a router. ``patterns`` maps parameter names to custom regular expressions."""
         self.resources: dict[str, PathRoutes[_Route]] = {}
         self._plain: dict[str, PathRoutes[_Route]] = {}
         self._by_start: dict[str, list[PathRoutes[_Route]]] = {}
@@ -73,7 +73,7 @@ class Router(Generic[_Route]):
         self._start_chars_max = max(map(len, self._by_start), default=0)
 
     def find(self, path: str) -> tuple[PathRoutes[_Route], dict[str, str]] | None:
-        """Look up what is served at a path, and its parameters there."""
+        """Return the routes that match a path and the path parameters, or None if none match."""
         resource = self._plain.get(path)
         if resource is not None:
             return resource, {}
@@ -87,7 +87,7 @@ class Router(Generic[_Route]):
 
 
 def with_heads(routes: Iterable[_Route]) -> list[_Route]:
-    """These routes, and HEAD wherever there is GET: it is answered alike, without the body."""
+    """Return the routes plus a HEAD route for each GET route, using the same handler."""
     routes = list(routes)
     gets = [route for route in routes if route.method == "GET"]
     return routes + [msgspec.structs.replace(route, method="HEAD") for route in gets]

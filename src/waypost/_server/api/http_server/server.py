@@ -1,4 +1,4 @@
-"""The server: listens for HTTP, plain and by TLS, on the node's event loop."""
+"""Listen for HTTP and HTTPS connections on the node's event loop."""
 
 import asyncio
 import logging
@@ -18,22 +18,40 @@ from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsL
 log = logging.getLogger("waypost.api.http")
 
 CONNECTIONS_MAX: Final = 16_384
-IDLE_MS: Final = 620_000
-"""How long a connection may be idle between two requests, or take to send the head of one.
+"""The maximum number of open HTTP connections.
 
-A request that crosses the closing of its connection fails, and clients do not repeat a PUT.  So
-this is longer than clients and load balancers keep theirs: Go 90 s, OkHttp and Prometheus 5
-minutes, those of Google 10.  What bounds idle connections is their number.
+It bounds memory use on systems with a very high open-file limit.
+"""
+IDLE_MS: Final = 620_000
+"""How long a connection may stay idle between requests or take to send a request head.
+
+A request fails if the server closes the connection just as the request is sent, and clients do not
+retry a PUT. The timeout is therefore longer than the idle timeouts of common clients: 90 s in Go, 5
+minutes in OkHttp and Prometheus, and 10 minutes in Google's load balancers. ``CONNECTIONS_MAX``
+limits the cost of idle connections.
 """
 UNREAD_MS: Final = 30_000
-"""How long a client may leave what it was sent unread before the kernel drops it (RFC 5482)."""
+"""How long a client may leave sent data unread before the kernel drops the connection (RFC 5482).
+
+It tolerates brief stalls but frees the buffers of clients that are stuck.
+"""
 STOP_S: Final = 0.8
+"""How long shutdown waits for responses in progress. It keeps the whole shutdown under one second.
+"""
 _BIND_ATTEMPTS: Final = 50
+"""How many random ports to try when looking for a suitable one.
+
+Most ports are suitable, so the limit only guards against an endless loop.
+"""
 _STEP_S: Final = 0.005
+"""The polling interval while waiting for connections to close.
+
+It is short so that shutdown is not delayed noticeably.
+"""
 
 
 class HttpServer:
-    """The HTTP ports of one node."""
+    """The HTTP and HTTPS listeners of one node."""
 
     def __init__(
         self,
@@ -43,7 +61,7 @@ class HttpServer:
         port: int,
         suits: Callable[[int], bool] | None = None,
     ) -> None:
-        """Where any free port is asked for, it looks for one that ``suits``."""
+        """Create a server. If ``port`` is 0, it looks for a free port that ``suits`` accepts."""
         self._suits = suits
         self.dispatcher = dispatcher
         self._files = files
@@ -59,13 +77,13 @@ class HttpServer:
 
     @property
     def is_full(self) -> bool:
-        """Whether it serves no more connections."""
+        """True if the server cannot accept another connection."""
         return len(self.connections) >= CONNECTIONS_MAX or not self._files.admit("http")
 
     async def start(self) -> tuple[str, int]:
-        """Listen; returns the host and the port that it got (a port of 0 asks for any).
+        """Start listening and return the bound host and port.
 
-        Raises ``OSError`` at once if the address is taken or is not one of this machine.
+        Raise ``OSError`` if the address is in use or does not belong to this machine.
         """
         listener = self._listen(self._port)
         address: tuple[str, int] = listener.getsockname()[:2]
@@ -77,13 +95,13 @@ class HttpServer:
     def start_tls(
         self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> tuple[str, int]:
-        """Listen for TLS, too, on a port of its own; otherwise like ``start``."""
+        """Start listening for HTTPS on a separate port, and return the bound host and port."""
         make = partial(HttpConnection, self, is_tls=True)
         self._tls_listener = TlsListener(self._listen(port), handshakes, certificate.context, make)
         address = self._tls_listener.address
         self.dispatcher.connection_tracker.ways_to_tls["http"] = (
-            f"use https and port {address[1]}, and let the client trust the certificate that "
-            "'waypost ca' prints"
+            f"Use https with port {address[1]}, and configure the client to trust the certificate "
+            "printed by 'waypost ca'."
         )
         return address
 
@@ -97,9 +115,9 @@ class HttpServer:
         return listener
 
     async def stop(self) -> None:
-        """Take no more connections, end every stream, and let answers that are due go out.
+        """Stop accepting connections, end all streams, and finish the responses in progress.
 
-        Takes a second at most; what is not over by then is dropped.
+        Connections that are still open after ``STOP_S`` are aborted.
         """
         if self._server is None:
             return
@@ -115,7 +133,10 @@ class HttpServer:
             await asyncio.sleep(_STEP_S)
         self.dispatcher.abandon()
         if self.connections:
-            log.info("%d clients do not read their last answers", len(self.connections))
+            log.info(
+                "Aborting %d connections whose clients have not read their last responses.",
+                len(self.connections),
+            )
         for connection in list(self.connections):
             connection.abort()
         await self._server.wait_closed()
@@ -124,7 +145,7 @@ class HttpServer:
 
 def _listen(host: str, port: int) -> socket.socket:
     listener = listen(host, port)
-    # Connections inherit these from the socket that accepts them.
+    # Accepted connections inherit these options from the listening socket.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS)

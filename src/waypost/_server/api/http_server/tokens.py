@@ -1,4 +1,4 @@
-"""Where clients put their token: as Consul's do, as Eureka's do, or as most others."""
+"""Extract a token from the Authorization (Bearer or Basic) or X-Consul-Token header."""
 
 import binascii
 import re
@@ -11,25 +11,30 @@ from starlette.types import Scope
 from waypost.errors import Unauthenticated
 
 _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
-"""Prometheus 2.42 leaves out "Bearer" in ``http_sd_configs``, although that is its default."""
+"""Matches an Authorization header.
+
+The scheme is optional because Prometheus 2.42 omits "Bearer" in ``http_sd_configs``, although that
+is its documented default.
+"""
 _IN_URL: Final = re.compile(rb"(?:^|&)token=[^&]")
 
 
 def token_of(scope: Scope, headers: Mapping[str, str]) -> str:
-    """The token of a request; "" if it has none.
+    """Return the request's token, or "" if it has none.
 
-    Raises ``Unauthenticated`` for one in the URL, where proxies and logs keep it.
+    Raise ``Unauthenticated`` if a Consul API request has a token in its URL, where proxies and logs
+    would record it.
     """
     if _IN_URL.search(scope["query_string"]) and scope["path"].startswith("/v1/"):
         raise Unauthenticated(
-            "token: it stands in the URL, where proxies and logs keep it: send it in the header "
-            "'X-Consul-Token', and give this client another one, with 'waypost rotate'"
+            "The token was sent in the URL, where proxies and logs can record it. Replace the "
+            "token with 'waypost rotate', and send the new one in the 'X-Consul-Token' header."
         )
     return sent_token(headers)
 
 
 def sent_token(headers: Mapping[str, str]) -> str:
-    """The token among the headers of a request, or in the metadata of a call of gRPC."""
+    """Return the token from HTTP headers or gRPC metadata, or "" if there is none."""
     found = _CREDENTIALS.fullmatch(headers.get("authorization", ""))
     if found is None:
         return headers.get("x-consul-token", "")

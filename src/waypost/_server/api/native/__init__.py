@@ -1,1 +1,1 @@
-"""The native door: frames over TCP, for the client libraries and the command line."""
+"""The native API, a framed TCP protocol used by the client libraries and the CLI."""

@@ -1,4 +1,4 @@
-"""A backup: sent piece by piece as its client asks, which is sent nothing otherwise."""
+"""Send a backup over a native connection, one chunk per request."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -7,10 +7,15 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid
 
 CHUNK_BYTES: Final = 1 << 18
+"""The target size of one response.
+
+It is large enough to keep the number of round trips low, and small enough not to delay the other
+responses on the connection.
+"""
 
 
 class Backup:
-    """What one connection reads; a new one takes the place of the one before."""
+    """The backup that a connection is reading. Starting a new backup discards the previous one."""
 
     __slots__ = ("_chunks", "_registry")
 
@@ -19,7 +24,10 @@ class Backup:
         self._chunks: Iterator[bytes] | None = None
 
     async def read(self, what: str) -> bytes:
-        """Begin one, or with "" go on; returns the next bytes of the file, none at its end."""
+        """Return the next chunk of the backup, or empty bytes at the end.
+
+        ``what`` is a consistency level to start a new backup, or "" to continue the current backup.
+        """
         if what in ("default", "linearizable"):
             self.end()
             self._registry.backups.admit()
@@ -27,17 +35,20 @@ class Backup:
             _, chunks = await self._registry.backup(
                 "linearizable" if is_linearizable else "default"
             )
-            self.end()  # another one that was asked for meanwhile
+            self.end()  # Another backup may have started during the await.
             self._chunks = chunks
             self._registry.backups.open += 1
         elif what:
             raise Invalid(
-                f"backup: {what!r} is neither 'default' nor 'linearizable', nor '' for the next "
-                "piece",
+                f"The backup request {what!r} is invalid. Send 'default' or 'linearizable' to "
+                "start a backup, or '' for the next chunk.",
                 field="backup",
             )
         if self._chunks is None:
-            raise Invalid("backup: none has begun on this connection: name a consistency first")
+            raise Invalid(
+                "No backup is in progress on this connection. Send 'default' or "
+                "'linearizable' to start one."
+            )
         taken = bytearray()
         for chunk in self._chunks:
             taken += chunk
@@ -48,7 +59,7 @@ class Backup:
         return bytes(taken)
 
     def end(self) -> None:
-        """Let go of it: a capture of the catalog ends with its iterator."""
+        """Discard the backup. Dropping the iterator releases its catalog snapshot."""
         if self._chunks is not None:
             self._chunks = None
             self._registry.backups.open -= 1

@@ -1,11 +1,11 @@
-"""One connection: bytes in, frames out, and signs of life.
+"""Framing, flow control and liveness detection for one native connection.
 
-What the frames ask is for ``conversation``.
+The requests themselves are handled in ``handler``.
 
-Always true: of a client that does not read its answers, or that has too many writes under way, not
-one frame more is taken, so what it can make this node hold is bounded; what it sent in the meantime
-is not held against it as silence.  Before its first frame is complete, the sender gets
-``HANDSHAKE_BYTES_MAX`` and ``wire.DEADLINE_MS``.
+The connection stops reading while the client is not reading its responses or has too many writes in
+flight, which bounds the memory that one client can use. Such a pause does not count as client
+inactivity. The first frame must not exceed ``HANDSHAKE_BYTES_MAX`` and must arrive within
+``wire.DEADLINE_MS``.
 """
 
 import asyncio
@@ -39,16 +39,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("waypost.api.native")
 
 SILENT_MS: Final = 2_000
-"""A client that was silent for longer is pinged."""
+"""The idle time after which a client is pinged.
+
+It is well below ``wire.DEADLINE_MS``, so the client has time to respond.
+"""
 LINGER_S: Final = 1.0
-"""How long a client may take to read why its connection ends."""
+"""How long a closing connection stays open so that the client can read the final error.
+
+One second covers a round trip.
+"""
 WRITES_UNDER_WAY_MAX: Final = 1_024
+"""The number of in-flight writes above which the connection stops reading.
+
+It allows deep pipelining while bounding the memory per client.
+"""
 _RECORD_BYTES: Final = 16 << 10
-"""The most that one record of TLS carries."""
+"""The maximum payload of one TLS record. Buffering more than this before a write saves nothing."""
 
 
 class NativeConnection(asyncio.Protocol):
-    """One connection, from accept to close."""
+    """The server side of one native-protocol connection."""
 
     __slots__ = (
         "_handler",
@@ -81,7 +91,7 @@ class NativeConnection(asyncio.Protocol):
         self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
         self._handler = RequestHandler(self, node, registry)
         self._held_back: list[Frame] = []
-        """Frames that came while nothing was taken, in order."""
+        """The frames that arrived while reading was paused, in order."""
         self._under_way = 0
         self._is_open = False
         self._is_leaving = False
@@ -92,20 +102,22 @@ class NativeConnection(asyncio.Protocol):
         self._outbox = bytearray()
         self.is_tls = False
         self._is_pipelining = False
-        """Whether its last requests came together, so that their answers probably will, too."""
+        """True if the last read contained several requests, in which case responses are batched
+        too.
+        """
         self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
         self.is_slow = False
         self.is_going_away = False
         self.last_contact_ns = self._opened_ns = node.clock()
         self.echoed = 0
-        """The id of the last ping that it answered, of those that had one."""
+        """The last nonzero ping id that the client echoed."""
 
     @property
     def handler(self) -> RequestHandler:
         return self._handler
 
-    # asyncio calls these
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -116,9 +128,9 @@ class NativeConnection(asyncio.Protocol):
         self._node.clients.connected()
 
     def data_received(self, data: bytes) -> None:
-        """Take every complete frame."""
+        """Decode the received data and handle every complete frame."""
         if not self._is_open:
-            return  # the connection is ending: nothing more is read
+            return  # The connection is closing, so further input is ignored.
         self.last_contact_ns = self._node.clock()
         try:
             frames = self._reader.feed(data)
@@ -143,7 +155,7 @@ class NativeConnection(asyncio.Protocol):
                 self.hang_up(error)
 
     def pause_writing(self) -> None:
-        """The client does not read what it is sent."""
+        """Stop reading requests, because the client is not reading its responses."""
         self.is_slow = True
         self._reconsider_reading()
 
@@ -153,7 +165,7 @@ class NativeConnection(asyncio.Protocol):
         self._handler.catch_up()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """The grace period of its session begins."""
+        """Release the connection's resources and start the session's grace period."""
         self._leave()
         self._held_back.clear()
         self._handler.end(is_node_leaving=self._is_leaving)
@@ -167,7 +179,7 @@ class NativeConnection(asyncio.Protocol):
         self._server.left(self)
         self._node.clients.disconnected()
 
-    # Taking what came
+    # Receiving
 
     def _take(self, frames: list[Frame]) -> None:
         if not self._handler.is_handshake_done and self._is_no_client(frames):
@@ -184,19 +196,19 @@ class NativeConnection(asyncio.Protocol):
             self.hang_up(violation)
 
     def _is_no_client(self, frames: list[Frame]) -> bool:
-        """Whether these first frames are not for the conversation with a client."""
+        """Return True if the first frames were rejected or came from a peer instead of a client."""
         first_bytes = len(frames[0][2]) if frames else self._reader.unfinished_bytes
         if first_bytes > HANDSHAKE_BYTES_MAX:
             self.hang_up(
                 ProtocolViolation(
-                    f"the first frame is longer than {HANDSHAKE_BYTES_MAX} bytes: send HELLO first"
+                    f"The first frame exceeds {HANDSHAKE_BYTES_MAX} bytes. Send HELLO first."
                 )
             )
             return True
         return bool(frames) and (self._is_of_a_node(frames) or self._is_one_too_many())
 
     def _is_of_a_node(self, frames: list[Frame]) -> bool:
-        """Whether this is another node and not a client: then the connection is handed over."""
+        """Hand the first frame to the peer transport and return True if another node sent it."""
         peers, transport = self._node.peers, self.transport
         if peers is None or transport is None:
             return False
@@ -218,15 +230,17 @@ class NativeConnection(asyncio.Protocol):
         return False
 
     def _is_one_too_many(self) -> bool:
-        """Whether no file descriptor is left for it: then it is sent away to another node.
+        """Close the connection and return True if the node is short of file descriptors.
 
-        This is decided only after its first frame, or a while of silence: it may be another node,
-        and nodes must reach each other.
+        The check is delayed until the first frame has arrived or the connection has been idle for a
+        while, because connections from other nodes must always be accepted.
         """
         if not self._is_open or self._node.files.admit("native"):
             return False
         self.hang_up(
-            Overloaded("connections: this node has as many as it may: ask another, or ask later")
+            Overloaded(
+                "This node has reached its connection limit. Try another node, or retry later."
+            )
         )
         return True
 
@@ -240,7 +254,8 @@ class NativeConnection(asyncio.Protocol):
                 self._is_reading = False
                 self.transport.pause_reading()
         elif not self._is_reading and not self._is_resuming:
-            # Not at once: an entry may be half answered, and no frame is taken before it is whole.
+            # Resume in the next loop iteration. The responses for a log entry may be only partly
+            # sent, and no new frame may be handled until they are complete.
             self._is_resuming = True
             asyncio.get_running_loop().call_soon(self._resume)
 
@@ -254,36 +269,36 @@ class NativeConnection(asyncio.Protocol):
         self._take(frames)
 
     def write_began(self) -> None:
-        """A write is on its way to the log."""
+        """Count a new in-flight write, and pause reading if there are too many."""
         self._under_way += 1
         if self._under_way > WRITES_UNDER_WAY_MAX:
             self._reconsider_reading()
 
     def write_ended(self) -> None:
-        """A write has been answered."""
+        """Count a finished write, and resume reading if possible."""
         self._under_way -= 1
-        assert self._under_way >= 0, "a write was answered twice"
+        assert self._under_way >= 0, "A write must complete only once."
         if not self._is_reading:
             self._reconsider_reading()
 
-    # Signs of life
+    # Liveness
 
     def ping(self, ping_id: int = 0) -> None:
-        """Ask the client to say something."""
+        """Send a PING frame if the handshake is done."""
         self._excuse()
         if self._handler.is_handshake_done:
             self.send(wire.PING, ping_id)
 
     def look(self) -> None:
-        """Ping it if it is silent, and drop it if it is half-open.
+        """Ping the client if it is idle, and abort the connection if it appears to be half-open.
 
-        A connection with a session is not dropped: the lease decides.
+        A connection with a session stays open until the session's lease expires.
         """
         if not self._handler.is_handshake_done:
             if self._is_one_too_many():
                 return
             try:
-                # only now: another node would have spoken
+                # A peer would have sent its first frame by now, so this must be a client.
                 self.client_info.count_as_unauthenticated()
             except Overloaded as error:
                 self.hang_up(error)
@@ -293,13 +308,16 @@ class NativeConnection(asyncio.Protocol):
         self._excuse()
         silent_ns = self._node.clock() - self.last_contact_ns
         if silent_ns > wire.DEADLINE_MS * 1_000_000 and not self._handler.session:
-            log.info("closing a connection that was silent for %.1f s", silent_ns / 1e9)
+            log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
             self.abort()
         elif silent_ns > SILENT_MS * 1_000_000:
             self.ping()
 
     def _excuse(self) -> None:
-        """Count other signs of life while what it says lies unread by our own choice."""
+        """Keep the client from timing out while this node has paused reading.
+
+        A slow client only counts as alive if the write buffer is shrinking.
+        """
         if self._is_reading or self.transport is None:
             return
         unsent = self.transport.get_write_buffer_size()
@@ -308,30 +326,31 @@ class NativeConnection(asyncio.Protocol):
         self._unsent = unsent
 
     def session_moved(self) -> None:
-        """Another connection holds its session now."""
+        """Notify the client that another connection has taken over its session."""
         self._handler.session_moved()
 
     def session_expired(self) -> None:
-        """Its session was silent for a whole lease."""
+        """Close the connection because the session's lease has expired."""
         self._handler.session_expired()
 
     def superseded(self, record: Record, by: int) -> None:
-        """Another session took over what its own had registered."""
-        if by != record.instance.incarnation:  # or it is the same provider, in a new session
+        """Notify the client that another session has replaced one of its instances."""
+        if by != record.instance.incarnation:  # An equal incarnation is the same provider.
             holding = wire.Holding(record.instance.service, record.instance.id, by)
             self.send(wire.SUPERSEDED, 0, wire.encode(holding))
 
-    # Out
+    # Sending
 
     def send(self, kind: int, frame_id: int, body: bytes = b"") -> None:
-        """Write one frame, unless the connection is over."""
+        """Send one frame, or do nothing if the connection is closed."""
         transport = self.transport
         if transport is None or not self._is_open:
             return
         if not (self.is_tls or self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
             return
-        # A call of the transport costs more than most answers do, above all by TLS.
+        # Batch the frames. A transport write costs more than building a typical response,
+        # especially with TLS.
         if not self._outbox:
             self._server.flush_soon(self)
         self._outbox += encode_frame(kind, frame_id, body)
@@ -339,13 +358,13 @@ class NativeConnection(asyncio.Protocol):
             self.flush()
 
     def flush(self) -> None:
-        """Write the frames that have waited for each other."""
+        """Write the buffered frames to the transport."""
         frames, self._outbox = self._outbox, bytearray()
         if frames and self.transport is not None and not self.transport.is_closing():
             self.transport.write(frames)
 
     def fault(self, frame_id: int, error: WaypostError) -> None:
-        """Say why a request failed, or with an id of 0 why the connection ends."""
+        """Send an error for a request, or for the whole connection if ``frame_id`` is 0."""
         if isinstance(error, Denied):
             operation = error.operation if isinstance(error, OperationDenied) else error.message
             self.client_info.note("denied", operation)
@@ -360,10 +379,10 @@ class NativeConnection(asyncio.Protocol):
         self.send(wire.FAULT, frame_id, wire.encode(fault))
 
     def hang_up(self, why: WaypostError) -> None:
-        """Tell the client why, and read no more.
+        """Send a final error to the client and stop reading.
 
-        Only this side is shut: closing it whole while the client still sends would reset the
-        connection, and the client might never read why (RFC 9112, section 9.6).
+        Only the sending side is shut down. A full close would reset the connection if the client is
+        still sending, and the client might never receive the error (RFC 9112, section 9.6).
         """
         transport = self.transport
         if not self._is_open or transport is None:
@@ -374,26 +393,26 @@ class NativeConnection(asyncio.Protocol):
         self._held_back.clear()
         try:
             transport.write_eof()
-        except (OSError, NotImplementedError):  # it is broken already; TLS cannot shut one side
+        except (OSError, NotImplementedError):  # Already broken, or TLS (no half-close).
             transport.close()
         asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 
     def going(self, *, is_stopping: bool, to: str = "") -> None:
-        """Tell the client to move, if possible ``to`` that address.
+        """Ask the client to reconnect to another node, preferably at the address ``to``.
 
-        If the node stops, its sessions have done nothing wrong.
+        With ``is_stopping``, closing the connection does not start the session's grace period.
         """
         self.is_going_away = True
         self._is_leaving = is_stopping
         self.send(wire.GOING, 0, wire.encode(to) if to else b"")
 
     def close(self) -> None:
-        """Close the connection, after what is buffered."""
+        """Flush the buffered frames and close the connection."""
         self.flush()
         if self.transport is not None:
             self.transport.close()
 
     def abort(self) -> None:
-        """Drop the connection and what is buffered for it."""
+        """Close the connection immediately, discarding any buffered data."""
         if self.transport is not None:
             self.transport.abort()

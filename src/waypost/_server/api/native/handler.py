@@ -1,12 +1,14 @@
-"""What is said over one native connection: each request, the verb that it calls, and its answer.
+"""Handle the requests of one native-protocol connection.
 
-The hot path is ``take`` → ``_write`` → ``Node.offer``, and back by ``answered``: no future, task or
-dict is made for a write.  What goes into the log is encoded anew from what was checked: a field
-that this version does not know, or nesting as deep as its reader's stack, stays outside.  Only
-bytes in which the compiled part has found nothing else go into the log as they came.
+The hot path for writes is ``take``, ``_write`` and ``Node.offer``, with the result delivered to
+``completed``. It allocates no future, task or dict.
 
-Always true: every request gets exactly one answer, ``Fault`` included; nothing of a faulty write is
-proposed.
+Commands are re-encoded after validation, so that unknown fields and deeply nested values never
+reach the log. The original bytes are only appended as they are if the C extension has verified that
+they contain neither.
+
+Every request gets exactly one response, which may be a ``Fault``. If any command in a write is
+invalid, none of the commands is proposed.
 """
 
 import asyncio
@@ -78,15 +80,21 @@ if TYPE_CHECKING:
     from waypost._server.api.native.connection import NativeConnection
 
 TASKS_MAX: Final = 256
+"""The maximum number of slow requests in progress per connection.
+
+Each needs a task, so the limit bounds the memory that one client can use.
+"""
 _LISTED_AT_ONCE: Final = 2_000
-"""The services of a registry with more instances are listed in pieces."""
+"""Above this number of instances, the service list is built in a task that yields to the event
+loop, so that other requests are not delayed.
+"""
 _ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
-"""Whoever sends these needs permission for that service."""
+"""Request kinds that are authorized per service, after their body has been decoded."""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 class RequestHandler:
-    """What a client has said and what it waits for: its session, watches and slow requests."""
+    """The request state of one client: its session, watches and slow requests in progress."""
 
     __slots__ = (
         "_across",
@@ -113,9 +121,9 @@ class RequestHandler:
         self._node = node
         self._registry = registry
         self._reads: ReadView
-        """The principal's view of this site. It is set by the handshake, so no read precedes it."""
+        """The principal's view of this site. The handshake sets it before any read is served."""
         self._across: ReadView
-        """The principal's view across sites."""
+        """The principal's view of all sites."""
         self._watches = NativeWatches(connection, node)
         self._is_catching_up = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -123,20 +131,27 @@ class RequestHandler:
         self._backup = Backup(registry)
         self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
-        """For whom the connection is; None if it is for nobody, and needs no permission."""
+        """The authenticated principal, or None if the client is anonymous and authentication is not
+        enforced.
+        """
         self.is_handshake_done = False
         self.agent = ""
         self.client = ""
-        """Whose writes these are, if it said; then the id of each tells it from all others."""
+        """The client id from HELLO, if any.
+
+        Together with the frame id, it identifies a write for deduplication.
+        """
         self.session = ""
-        """The session that is attached to this connection, by its id in the catalog."""
+        """The catalog id of the session that is attached to this connection."""
         self._session_name = ""
-        """The same as its client calls it."""
+        """The name that the client chose for the attached session."""
 
     def take(self, kind: int, frame_id: int, body: bytes) -> None:
-        """Take one frame.  Raises ``ProtocolViolation`` when the connection must end."""
+        """Handle one frame. Raise ``ProtocolViolation`` if the connection must be closed."""
         if not self.is_handshake_done and kind not in (wire.HELLO, peer_frames.INVITED):
-            raise ProtocolViolation("the first frame must be HELLO: send it, then ask")
+            raise ProtocolViolation(
+                "The first frame must be HELLO. Complete the handshake before sending requests."
+            )
         try:
             if kind == wire.WRITE:
                 self._write(frame_id, body)
@@ -155,16 +170,16 @@ class RequestHandler:
 
     @property
     def has_confirmed(self) -> bool:
-        """Whether it has confirmed all that its watches were told."""
+        """True if the client has acknowledged every update sent to its watches."""
         return self._watches.have_confirmed
 
     def catch_up(self) -> None:
-        """The client reads again: tell its watches what they missed, as far as it reads."""
+        """Send the watches the updates they missed, until the write buffer is full again."""
         self._is_catching_up = False
         self._watches.catch_up()
 
     def catch_up_soon(self) -> None:
-        """Go on with that at the next turn of the event loop."""
+        """Schedule ``catch_up`` for the next event loop iteration."""
         if not self._is_catching_up:
             self._is_catching_up = True
             asyncio.get_running_loop().call_soon(self.catch_up)
@@ -179,7 +194,7 @@ class RequestHandler:
             self._node.sessions.disconnected(self._connection, self.session, self._node.clock())
 
     def reconsider(self) -> None:
-        """Who may do what has changed: end the connection if it may not go on as it is."""
+        """Recheck the client's permissions, and close the connection if they no longer suffice."""
         principal = self._principal
         if not self.is_handshake_done:
             return
@@ -187,12 +202,16 @@ class RequestHandler:
             self._connection.client_info.require_tls(principal)
             if principal is None:
                 if principal_of(self._node, "") is not None:
-                    raise Unavailable("this registry enforces its grants now: connect again")
+                    raise Unavailable(
+                        "This registry now requires authentication. Reconnect with a token."
+                    )
                 return
             principal.refresh()
             self._update_views()
             if principal.identity.grants.admin != (principal.usage is None):
-                raise Unavailable("the limits of this client have changed: connect again")
+                raise Unavailable(
+                    "The limits for this client have changed. Reconnect to apply them."
+                )
             if self.session:
                 principal.require([Detach(self.session)])
             self._watches.reconsider(principal, self._reads)
@@ -208,7 +227,10 @@ class RequestHandler:
     def _write(self, frame_id: int, body: bytes) -> None:
         node, principal = self._node, self._principal
         if self.client and not frame_id:
-            raise Invalid("id: 0 tells no write from another: count from 1", field="id")
+            raise Invalid(
+                "A write cannot be deduplicated if its frame id is 0. Start frame ids at 1.",
+                field="id",
+            )
         origin = Origin(self.client, frame_id) if self.client else None
         plain = 0
         if node.catalog.is_compiled:
@@ -220,7 +242,7 @@ class RequestHandler:
             node.offer(body, range(plain), self, frame_id, origin, NATIVE)
             return
         commands: list[Any] = wire.decode_write(body)
-        if plain:  # in the log, the session of an identity has another name
+        if plain:  # The log prefixes session names with the identity.
             commands = [replace(c, session=self.session) if c.session else c for c in commands]
         node.admit("register" if plain or self._prepare(commands) else "deregister")
         if principal is None:
@@ -232,21 +254,24 @@ class RequestHandler:
             principal.offer(commands, self, frame_id, origin)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """A write of this connection was committed."""
+        """Send the outcomes of a committed write to the client."""
         self._connection.write_ended()
         self._connection.send(wire.OUTCOMES, request_id, wire.encode((revision, outcomes)))
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """A write of this connection was refused whole, or its fate is unknown."""
+        """Report that a write was rejected as a whole, or that its outcome is unknown."""
         self._connection.write_ended()
         self._connection.fault(request_id, error)
 
     def _prepare(self, commands: list[ClientCommand]) -> bool:
-        """Validate each, and give it its form for the log; tell whether any adds something."""
+        """Validate the commands and convert them in place to the form stored in the log.
+
+        Return True if any command does more than deregister an instance.
+        """
         if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
             raise Invalid(
-                f"commands: a write of {len(commands)}; send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
-                "in one frame",
+                f"The write has {len(commands)} commands. Send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
+                "commands per frame.",
                 field="commands",
             )
         is_registering, catalog = False, self._node.catalog
@@ -273,7 +298,7 @@ class RequestHandler:
         return is_registering
 
     def _registration(self, command: Register) -> Register:
-        """The same command, for the service and the session that its names mean."""
+        """Validate a registration and return it with its canonical service name and session id."""
         instance = validate_instance(command.instance)
         if command.why:
             validate_why(command.why)
@@ -283,14 +308,14 @@ class RequestHandler:
             session = self.session if is_attached else self._id_of(session)
         if session and session not in (self.session, self._attaching):
             raise Invalid(
-                "session: it is not attached to this connection: attach it first", field="session"
+                "The session is not attached to this connection. Attach it first.", field="session"
             )
         if instance is command.instance and session is command.session:
             return command
         return Register(instance, session, command.health, command.why)
 
     def _check_command(self, command: CheckCommand) -> CheckCommand:
-        """The same command, for the service that its name means, with whose check it is."""
+        """Return a check command with its canonical service name and the check's origin set."""
         if isinstance(command, PutCheck):
             (check,) = self._registry.checks_from(self._seen_as, (command.check,), self._principal)
             command = replace(command, check=check)
@@ -298,17 +323,17 @@ class RequestHandler:
             return command
         return _of_service(command)
 
-    # Everything else
+    # Other requests
 
     def _require(self, kind: int, what: str, service: str = "") -> None:
-        """Raise ``Denied`` unless the caller may ask this."""
+        """Raise ``Denied`` unless the principal may send this kind of request."""
         if self._principal is not None:
             self._principal.require_request(kind, what, service)
 
     def _request(self, kind: int, frame_id: int, body: bytes) -> None:
         send = self._connection.send
         if kind not in _ABOUT_A_SERVICE:
-            self._require(kind, f"request {kind}")
+            self._require(kind, f"send a request of kind {kind}")
         match kind:
             case wire.PONG:
                 self._connection.echoed = frame_id or self._connection.echoed
@@ -362,8 +387,9 @@ class RequestHandler:
                 send(wire.PIECE, frame_id, wire.encode(self._certificate(body)))
             case _:
                 raise Invalid(
-                    f"kind: {kind} is not a request of protocol version "
-                    f"{wire.PROTOCOL_VERSION}: see docs/protocol.md",
+                    f"Frame kind {kind} is not a request in protocol version "
+                    f"{wire.PROTOCOL_VERSION}. Upgrade the server if it is older than the client, "
+                    "or see docs/protocol.md.",
                     field="kind",
                 )
 
@@ -394,30 +420,34 @@ class RequestHandler:
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
         if hello.version < 1:
             raise ProtocolViolation(
-                f"version: {hello.version} is not a protocol version: this node speaks 1 to "
-                f"{wire.PROTOCOL_VERSION}"
+                f"Protocol version {hello.version} is invalid. This node supports versions 1 to "
+                f"{wire.PROTOCOL_VERSION}."
             )
         if self._node.is_blank:
             raise Unavailable(
-                f"{self._node.name} holds nothing yet, and waits for the others to tell it what is "
-                "registered: ask another node, or wait"
+                f"Node {self._node.name} has not yet received the catalog from the other nodes. "
+                "Try another node, or retry later."
             )
         if self._node.startup.waits_until_secured:
             raise Unavailable(
-                f"{self._node.name} serves nobody before its registry is secured: ask again soon"
+                f"Node {self._node.name} does not accept clients until the registry is secured. "
+                "Retry shortly."
             )
         if self.is_handshake_done and (hello.token or self._principal is not None):
-            raise ProtocolViolation("token: the first HELLO says for whom a connection is")
+            raise ProtocolViolation(
+                "The token cannot be changed after the first HELLO. Open a new connection."
+            )
         try:
             self._principal = self._connection.client_info.identify(hello.token)
-        except Denied as error:  # a client keeps what it knew, and waits for another line
+        # On Unauthenticated, a client keeps its cache and waits for a new token.
+        except Denied as error:
             raise Unauthenticated(error.message) from None
         self._update_views()
         self.is_handshake_done = True
         if len(hello.client) > wire.CLIENT_CHARS_MAX:
             raise ProtocolViolation(
-                f"client: {len(hello.client)} characters, at most {wire.CLIENT_CHARS_MAX}: make it "
-                "up at random"
+                f"The client id has {len(hello.client)} characters, but the limit is "
+                f"{wire.CLIENT_CHARS_MAX}. Use a shorter random id."
             )
         self.agent = hello.agent[:128]
         self.client = hello.client
@@ -436,17 +466,20 @@ class RequestHandler:
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 
     def _invited(self, frame_id: int, invited: peer_frames.Invited) -> None:
-        """A machine wants to become a node.  The answer has the cluster's secret."""
+        """Handle a request to join the cluster. The response contains the cluster secret."""
         peers, address = self._node.peers, self._seen_as
         if peers is None or not self._connection.is_tls or self._tasks:
-            raise ProtocolViolation("invite: send one, by TLS, to a node with a data directory")
+            raise ProtocolViolation(
+                "An invite must be sent over TLS to a node with a data directory, with no "
+                "other request in progress."
+            )
         self._later(frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address))
 
     def _cluster(self, frame_id: int, request: wire.ClusterRequest) -> None:
         is_admin = self._principal is not None and self._principal.identity.grants.admin
         if request.operation != "status":
             if not is_admin and self._node.catalog.mode != "open":
-                raise Denied("members: only an admin may change them: use the token of one")
+                raise Denied("Only an admin may change the cluster membership. Use an admin token.")
             if self._principal is not None:
                 self._connection.client_info.note(
                     f"cluster-{request.operation}", request.name or request.engine
@@ -454,14 +487,17 @@ class RequestHandler:
         self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(request))
 
     def _certificate(self, body: bytes) -> bytes:
-        """That of the registry, or for a signing request one that stands for the caller's token."""
+        """Return the registry's certificate, or sign a client certificate if ``body`` has a CSR.
+
+        The client certificate authenticates the same principal as the connection's token.
+        """
         if not body:
             return self._node.certificate
         principal, secret = self._principal, self._node.keys.present
         if secret is None or principal is None or not principal.identity.credentials:
             raise Rejected(
-                "certificate: it stands for a token: set $WAYPOST to the whole line that 'waypost "
-                "allow' printed for this client"
+                "A client certificate can only be issued for a token. Set $WAYPOST to the "
+                "connection string that 'waypost allow' printed for this client."
             )
         key = requested_key(wire.decode_bytes(body), principal.sha256)
         return client_certificate(principal.sha256, key, secret.clients_key).public_bytes(
@@ -469,31 +505,36 @@ class RequestHandler:
         )
 
     async def _audit(self, kind: int, ago_ms: int) -> bytes:
-        """The next piece of the audit trail, or the first one since a while ago."""
+        """Return the next chunk of the audit or access log.
+
+        A non-negative ``ago_ms`` starts a new read at that many milliseconds in the past.
+        """
         if ago_ms >= 0:
             audit = self._registry.identities.audit
             self._audit_chunks = audit(ago_ms, of_this_node=kind == wire.SIGHTINGS)
         return await asyncio.to_thread(next, self._audit_chunks, b"")
 
-    # The session
+    # Sessions
 
     def _attach(self, frame_id: int, attach: wire.AttachSession) -> None:
         validate_ttl(attach.ttl_ms)
         if attach.ttl_ms == 0 or not 0 <= attach.grace_ms <= attach.ttl_ms:
             raise Invalid(
-                f"grace: {attach.grace_ms} ms with a ttl of {attach.ttl_ms} ms: a session needs a "
-                "ttl, and a grace of 0 to that ttl",
+                f"The grace period is {attach.grace_ms} ms and the TTL is {attach.ttl_ms} ms. A "
+                "session needs a nonzero TTL and a grace period between 0 and the TTL.",
                 field="grace",
             )
         if not 0 < len(attach.session) <= wire.SESSION_CHARS_MAX or ":" in attach.session:
             raise Invalid(
-                f"session: give 1 to {wire.SESSION_CHARS_MAX} characters without ':', at random",
+                f"The session name must have 1 to {wire.SESSION_CHARS_MAX} characters and must "
+                "not contain ':'. Use a random string.",
                 field="session",
             )
         session = self._id_of(attach.session)
         if self.session not in ("", session) or self._attaching:
             raise Invalid(
-                "session: this connection has one already: open another connection, or detach it",
+                "This connection already has a session. Detach the session, or open another "
+                "connection.",
                 field="session",
             )
         self._node.admit("register")
@@ -505,7 +546,7 @@ class RequestHandler:
         self._offer(command, Attaching(self, command), frame_id)
 
     def _id_of(self, session: str) -> str:
-        """The id in the catalog of what the client calls so."""
+        """Return the catalog id for a session name chosen by the client."""
         if self._principal is None or not session:
             return session
         return session_of(self._principal.identity.name, session)
@@ -519,7 +560,7 @@ class RequestHandler:
     def attached(
         self, attach: Attach, request_id: int, revision: int, outcomes: list[Outcome]
     ) -> None:
-        """The log has answered an ATTACH of this connection."""
+        """Complete an ATTACH request after its command has been committed."""
         self._attaching = ""
         node, connection = self._node, self._connection
         connection.write_ended()
@@ -529,7 +570,7 @@ class RequestHandler:
             node.own_session(
                 attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, connection
             )
-            if connection.transport is None:  # it broke before the log had answered
+            if connection.transport is None:  # The connection closed before the commit.
                 node.sessions.disconnected(connection, attach.session, node.clock())
         holds = self._registry.holdings(attach.session)
         connection.send(
@@ -537,7 +578,7 @@ class RequestHandler:
         )
 
     def not_attached(self, request_id: int, error: WaypostError) -> None:
-        """An ATTACH of this connection failed whole."""
+        """Report a failed ATTACH request to the client."""
         self._attaching = ""
         self.failed(request_id, error)
 
@@ -545,33 +586,36 @@ class RequestHandler:
         session = self._id_of(session)
         if session != self.session or not session:
             raise Invalid(
-                "session: only the session attached to this connection can be detached here",
+                "Only the session that is attached to this connection can be detached.",
                 field="session",
             )
         self._connection.write_began()
         self._offer(Detach(session), Detaching(self, session), frame_id)
 
     def detached(self, session: str) -> None:
-        """The log has answered a DETACH of this connection."""
+        """Release the session after its DETACH command has been committed."""
         self._node.sessions.ended(session)
         if self.session == session:
             self.session = ""
 
     def session_moved(self) -> None:
-        """Another connection holds the session now; who did not want that attaches it again."""
+        """Notify the client that another connection has taken over its session.
+
+        The client can attach the session again if the takeover was not intended.
+        """
         self._connection.send(wire.MOVED, 0, wire.encode(self._session_name))
         self.session = ""
 
     def session_expired(self) -> None:
-        """The session was silent for a whole lease.
+        """Close the connection because the session's lease has expired.
 
-        The client must learn of it, or it would go on believing itself registered.
+        Otherwise, the client would assume that its instances are still registered.
         """
         self.session = ""
         self._connection.hang_up(
             UnknownSession(
-                "session: its lease is over, nothing was heard from this connection: connect anew, "
-                "attach it and register again"
+                "The session's lease expired because the client sent nothing on this connection. "
+                "Reconnect, attach the session and register again."
             )
         )
 
@@ -586,7 +630,7 @@ class RequestHandler:
         if request.consistency == "default" and not is_behind:
             self._connection.send(wire.RESOLVED, frame_id, reads.resolve_encoded(request))
         else:
-            reads.catalog.service(service)  # raises Denied now, and not after the wait
+            reads.catalog.service(service)  # Raise Denied now instead of after the wait.
             self._later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
 
     def _list(self, frame_id: int, min_revision: int) -> None:
@@ -596,7 +640,7 @@ class RequestHandler:
         else:
             self._connection.send(wire.SERVICES, frame_id, wire.encode(reads.services()))
 
-    # What takes a while
+    # Slow requests
 
     def _drain(self, frame_id: int, drain: wire.Drain) -> None:
         service = validate_service(drain.service)
@@ -604,7 +648,8 @@ class RequestHandler:
         self._require(wire.DRAIN, "drain", service)
         if not 0 <= drain.deadline_ms <= wire.DRAIN_MS_MAX:
             raise Invalid(
-                f"deadline: {drain.deadline_ms} ms is outside 0 to {wire.DRAIN_MS_MAX} ms",
+                f"The deadline is {drain.deadline_ms} ms, but must be between 0 and "
+                f"{wire.DRAIN_MS_MAX} ms.",
                 field="deadline",
             )
         registry = self._registry
@@ -626,14 +671,17 @@ class RequestHandler:
 
     @property
     def _seen_as(self) -> str:
-        """The address of the client."""
+        """The client's IP address."""
         return self._connection.client_info.address
 
     def _later(
         self, frame_id: int, kind: int, work: Callable[[], Coroutine[Any, Any, object]]
     ) -> None:
         if len(self._tasks) >= TASKS_MAX:
-            raise Overloaded(f"{TASKS_MAX} slow requests are open on this connection: await some")
+            raise Overloaded(
+                f"This connection already has {TASKS_MAX} slow requests in progress. Wait for "
+                "some of them to finish."
+            )
 
         async def run() -> None:
             PRINCIPAL.set(self._principal)
@@ -642,7 +690,7 @@ class RequestHandler:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)
-            if kind == wire.ALLOWED:  # an operator who has changed the secret has ended his token
+            if kind == wire.ALLOWED:  # Rotating the secret invalidates the operator's own token.
                 self.reconsider()
 
         task = asyncio.get_running_loop().create_task(run())
@@ -654,7 +702,7 @@ _Command = TypeVar("_Command", bound=Deregister | SetHealth | PutCheck | DropChe
 
 
 def _of_service(command: _Command) -> _Command:
-    """The same command, for the service that its name means."""
+    """Return the command with its service name in canonical form."""
     service = validate_service(command.service)
     if service == command.service:
         return command
@@ -663,15 +711,16 @@ def _of_service(command: _Command) -> _Command:
 
 def _invalid(error: Exception) -> Invalid:
     return Invalid(
-        f"body: {error}: see docs/protocol.md for what this kind of frame carries", field="body"
+        f"The frame body is invalid ({error}). See docs/protocol.md for the expected format.",
+        field="body",
     )
 
 
 class Attaching:
-    """The owner of an ``Attach``.
+    """Receives the result of an ``Attach`` command.
 
-    It and ``Detaching`` are told apart from writes by being owners of their own, never by the id of
-    their frame: a client may give two requests the same.
+    ``Attaching`` and ``Detaching`` are separate objects because the frame id cannot distinguish
+    their results from those of ordinary writes. A client may use the same id for two requests.
     """
 
     __slots__ = ("_attach", "_handler")
@@ -681,16 +730,16 @@ class Attaching:
         self._attach = attach
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """It was committed."""
+        """Complete the ATTACH request after the commit."""
         self._handler.attached(self._attach, request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """It was not, or may not have been."""
+        """Report that the ATTACH request failed, or that its outcome is unknown."""
         self._handler.not_attached(request_id, error)
 
 
 class Detaching:
-    """The owner of a ``Detach``."""
+    """Receives the result of a ``Detach`` command."""
 
     __slots__ = ("_handler", "_session")
 
@@ -699,17 +748,17 @@ class Detaching:
         self._session = session
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """It was committed, or the session had ended before."""
+        """Complete the DETACH request, even if the session had already ended."""
         self._handler.detached(self._session)
         self._handler.completed(request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """It was not, or may not have been: the session stands as far as this node knows."""
+        """Report that the DETACH request failed or may have failed. The session stays attached."""
         self._handler.failed(request_id, error)
 
 
 def checked_of(reads: ReadView, service: str) -> wire.Checked:
-    """Collect the checks of a service's instances and of the nodes they are on, the worst first."""
+    """Return the checks of a service's instances and of their nodes, most severe first."""
     records, checks = reads.catalog.service(service) or {}, reads.catalog.checks
     states = [state for key in sorted(records) for state in checks.own((service, key))]
     nodes = sorted({record.instance.node for record in records.values()} - {""})

@@ -1,11 +1,12 @@
-"""The server: listens for native clients, closes silent connections, sends clients to other nodes.
+"""Accept native connections, close idle ones, and move clients to other nodes.
 
-A node that is told to stop tells its clients to go, and closes only when they have gone.  It tells
-them some at a time, the next one when one has left: thousands that arrive elsewhere at once would
-wait there for so long that they took the other nodes for dead, too.
+On shutdown, the node asks its clients to reconnect elsewhere and waits for them to disconnect. It
+notifies a limited number at a time. If thousands of clients reconnected together, they would wait
+so long that they would consider the other nodes dead too.
 
-A client says something at least every ``wire.PING_MS``, or when it is pinged; one that is silent
-for ``wire.DEADLINE_MS`` is half-open, unless it holds a session: then its lease decides.
+A client sends a frame at least every ``wire.PING_MS`` and responds to pings. A connection that is
+idle for ``wire.DEADLINE_MS`` is treated as half-open and closed. A connection with a session stays
+open until the lease expires.
 """
 
 import asyncio
@@ -19,21 +20,45 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
 
 _LOOK_S: Final = 1.0
+"""The interval between idle checks.
+
+It is short compared with ``wire.DEADLINE_MS``, so dead connections are closed close to their
+deadline.
+"""
 _GOING_S: Final = 0.2
-"""For how long a node whose clients can go nowhere else lets them finish what they do."""
+"""How long clients get to finish their requests on shutdown if no other node is reachable.
+
+It is short because there is no failover to wait for.
+"""
 _FLUSHING_S: Final = 0.2
+"""How long closing connections get to flush.
+
+It is short so that a client that is not reading cannot delay shutdown.
+"""
 LEAVING_MAX: Final = 64
-"""So many clients are on their way to other nodes at a time, unless some do not go at all."""
+"""The number of clients that are asked to move at a time, so that the other nodes are not flooded
+with reconnects.
+"""
 _LEAVING_S_MAX: Final = 10.0
+"""The maximum time to wait for clients to move, well within Kubernetes' default termination grace
+period of 30 s.
+"""
 _SENT_HISTORY_MAX: Final = 10
-"""Who has not gone after so many times that others were sent does not go at all."""
+"""The number of rebalancing rounds after which a client that has not moved is assumed to stay, so
+that another client can be moved instead.
+"""
 _STEP_S: Final = 0.25
+"""How long shutdown waits for a client to disconnect before notifying the next batch, so that
+unresponsive clients do not hold up the rest.
+"""
 _STEPS_ALONE_MAX: Final = 8
-"""When in so many steps none has left, those that are still here will not go."""
+"""Shutdown stops waiting after this many consecutive steps (2 s) without a disconnect, because the
+remaining clients are unlikely to move.
+"""
 
 
 class NativeServer:
-    """The native door of one node."""
+    """The native API server of one node."""
 
     def __init__(self, node: Node, registry: NodeRegistry, host: str, port: int) -> None:
         self._node = node
@@ -44,9 +69,9 @@ class NativeServer:
         self._all_left = asyncio.Event()
         self._to_flush: list[NativeConnection] = []
         self._to_notify: list[NativeConnection] = []
-        """Those that are to go to other nodes, and do not know it yet."""
+        """The connections that have yet to be asked to move to another node."""
         self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_HISTORY_MAX)
-        """Those that were last told to go where there are fewer clients."""
+        """The connections that were asked to move in each of the recent rebalancing rounds."""
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None
         self._watchman: asyncio.Task[None] | None = None
@@ -56,9 +81,9 @@ class NativeServer:
         return list(self._connections)
 
     async def start(self, port: NativePort | None = None) -> tuple[str, int]:
-        """Listen; returns the host and the port that it got (a port of 0 asks for any).
+        """Start listening and return the bound host and port.
 
-        ``port`` is the native port, where it is open already.
+        Pass ``port`` to reuse a native port that is already open.
         """
         loop = asyncio.get_running_loop()
         address = (self._host, self._port)
@@ -73,12 +98,12 @@ class NativeServer:
         return address
 
     def _reconsider_all(self) -> None:
-        """End the connections whose clients may not go on as they are."""
+        """Recheck the permissions of every connection after an access change."""
         for connection in self.connections:
             connection.handler.reconsider()
 
     def flush_soon(self, connection: NativeConnection) -> None:
-        """Let a connection write what it has collected by the end of this turn of the loop."""
+        """Flush a connection's buffered frames in the next event loop iteration."""
         if not self._to_flush:
             asyncio.get_running_loop().call_soon(self._flush_all)
         self._to_flush.append(connection)
@@ -92,15 +117,15 @@ class NativeServer:
         return NativeConnection(self._node, self._registry, self)
 
     def move_clients(self) -> None:
-        """Tell every client that another node may serve it better; this one goes on."""
+        """Ask every client to move to another node, while this node keeps running."""
         self._to_notify = self.connections
         self._send_going(LEAVING_MAX)
 
     def spread_clients(self, places: list[str]) -> None:
-        """Send some clients to other nodes, one to each of these addresses.
+        """Ask one client to move to each of the given addresses.
 
-        Whoever was sent before and has not left yet is one of them: on a busy machine that takes a
-        while, and too many would go.
+        Clients that were asked recently and are still connected count toward the total. Moving can
+        be slow on a busy machine, and too many clients would leave otherwise.
         """
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
         staying = [each for each in self._connections if not each.is_going_away]
@@ -110,7 +135,7 @@ class NativeServer:
         self._sent.append(sent)
 
     async def stop(self) -> None:
-        """Let every client move to another node, if there is one, and close."""
+        """Move the clients to other nodes if possible, then close all connections."""
         self._is_stopping = True
         if self._watchman is not None:
             self._watchman.cancel()
@@ -129,12 +154,12 @@ class NativeServer:
         await self._until_left(_FLUSHING_S)
         self._has_stopped = True
         for connection in self.connections:
-            connection.abort()  # it does not read what it was told last
+            connection.abort()  # The client is not reading its last frames.
         if self._native_port is not None:
             await self._native_port.closed()
 
     async def _until_gone(self) -> None:
-        """Tell the clients to go, and return when they have, or when no more of them go."""
+        """Ask the clients to move, and wait until all have disconnected or progress stops."""
         loop = asyncio.get_running_loop()
         end, alone = loop.time() + _LEAVING_S_MAX, 0
         self._send_going(LEAVING_MAX)
@@ -147,7 +172,7 @@ class NativeServer:
         self._send_going(len(self._to_notify))
 
     def _send_going(self, count: int) -> None:
-        """Tell so many more of those that are to go."""
+        """Send a GOING frame to up to ``count`` of the clients that have yet to be notified."""
         while count > 0 and self._to_notify:
             connection = self._to_notify.pop()
             if connection in self._connections:
@@ -155,14 +180,14 @@ class NativeServer:
                 count -= 1
 
     def shut(self) -> None:
-        """Let nobody in any more."""
+        """Stop accepting connections."""
         if self._native_port is not None:
             self._native_port.close()
 
     def entered(self, connection: NativeConnection) -> None:
         self._connections.add(connection)
         self._all_left.clear()
-        if self._has_stopped:  # asyncio had accepted it just before the port was closed
+        if self._has_stopped:  # The connection was accepted just before the port closed.
             connection.abort()
 
     def left(self, connection: NativeConnection) -> None:
@@ -183,7 +208,7 @@ class NativeServer:
             due = loop.time() + _LOOK_S
             await asyncio.sleep(_LOOK_S)
             if loop.time() - due > _LOOK_S / 2:
-                continue  # the loop stood still: what they said may wait unread
-            self._send_going(LEAVING_MAX)  # whoever was told and cannot go keeps nobody back
+                continue  # The event loop stalled, so client frames may still be unread.
+            self._send_going(LEAVING_MAX)  # Clients that cannot move must not block the rest.
             for connection in self.connections:
                 connection.look()

@@ -1,4 +1,4 @@
-"""The watches of a native connection: what each is told, as frames with its id."""
+"""Send watch updates over a native connection, as frames that carry the watch id."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class NativeWatch:
-    """The reader of a watch: a watch of a ``ReadView`` on one side, its frames on the other."""
+    """Receives the updates of one ``ReadView`` watch and sends them as frames."""
 
     __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "reads", "watcher")
 
@@ -34,11 +34,11 @@ class NativeWatch:
         self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
-        """The revision of a snapshot that is under way, how many rows are left, and those."""
+        """The snapshot being sent, as its revision, remaining row count and row iterator."""
         self.watcher: Watcher
         self.consumer: Consumer | None = None
         self.grants: Grants | None = None
-        """Those that a partial watch began with."""
+        """For a partial watch, the principal's grants when the watch started."""
 
     @property
     def is_slow(self) -> bool:
@@ -49,7 +49,7 @@ class NativeWatch:
         self.send_next_part()
 
     def send_next_part(self) -> None:
-        """Send one frame of the snapshot, if one is under way.  Changes wait until it is whole."""
+        """Send the next frame of a pending snapshot. Changes are held back until it is complete."""
         if self._unsent is None:
             return
         revision, left, rows = self._unsent
@@ -61,7 +61,7 @@ class NativeWatch:
             self._connection.handler.catch_up_soon()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        """What changed; the body is the same for every connection."""
+        """Send a batch of changes, encoding it only once for all connections."""
         body = batch.encoded.get("native")
         if body is None:
             body = wire.encode((batch.revision, list(map(wire.without_empty_end, batch.changes))))
@@ -77,7 +77,7 @@ class NativeWatch:
 
 
 class NativeWatches:
-    """All watches of one connection, by their ids."""
+    """The open watches of one connection, keyed by watch id."""
 
     __slots__ = ("_connection", "_node", "_open", "_usage", "_was_limited")
 
@@ -90,24 +90,28 @@ class NativeWatches:
 
     @property
     def have_confirmed(self) -> bool:
-        """Whether all have confirmed what they were told."""
+        """True if the client has acknowledged every update sent to these watches."""
         return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
 
     def reconsider(self, principal: Principal, reads: ReadView) -> None:
-        """Raise ``Denied`` unless the caller may still watch all of them."""
+        """Raise ``Denied`` or ``Unavailable`` if an access change affects any open watch."""
         if self._open and reads.site_names and self._was_limited != principal.is_limited:
-            raise Unavailable("the mode of this registry has changed: connect again")
+            raise Unavailable(
+                "The registry's authentication mode has changed. Reconnect to continue watching."
+            )
         for native in self._open.values():
             if native.grants is None:
                 _require_watching(reads, principal, native.watcher.service)
             elif native.grants != principal.identity.grants or not principal.is_limited:
-                raise Unavailable("the grants of this client have changed: connect again")
+                raise Unavailable(
+                    "The grants of this client have changed. Reconnect to continue watching."
+                )
             native.watcher.sees_by = principal.may_operate(native.watcher.service)
 
     def begin(
         self, watch_id: int, watch: wire.Watch, principal: Principal | None, reads: ReadView
     ) -> None:
-        """Open one, and bring it up to date."""
+        """Open a watch and send its initial snapshot or the changes it missed."""
         service = watch.service if watch.service == ALL else validate_service(watch.service)
         limited = principal if principal is not None and principal.is_limited else None
         self._was_limited = limited is not None
@@ -116,11 +120,13 @@ class NativeWatches:
             _require_watching(reads, principal, service)
         self._node.admit("watch")
         if watch_id in self._open:
-            raise Invalid(f"id: a watch {watch_id} is open already: take another", field="id")
+            raise Invalid(
+                f"A watch with id {watch_id} is already open. Use a different id.", field="id"
+            )
         if len(self._open) >= wire.WATCHES_PER_CONNECTION_MAX:
             raise Overloaded(
-                f"{wire.WATCHES_PER_CONNECTION_MAX} watches are open on this connection: watch all "
-                "services at once, or open another connection"
+                f"This connection already has {wire.WATCHES_PER_CONNECTION_MAX} open watches. Use "
+                "a single watch for all services, or open another connection."
             )
         usage = self._usage = None if principal is None else principal.usage
         if usage is not None:
@@ -136,7 +142,8 @@ class NativeWatches:
             holds_other_sites=watch.holds_other_sites,
         )
         native.watcher = native.reads.begin_watch(service, native, watch.since, options)
-        # Whoever may watch 'orders.b' for the sake of 'orders' must not see the load of 'b/orders'.
+        # A grant for 'orders' allows watching 'orders.b' (that service at site b), but must not
+        # expose the load of the service 'b/orders'.
         if watch.weights and (
             limited is None or may_request(limited.identity, wire.WATCH, service)
         ):
@@ -152,7 +159,7 @@ class NativeWatches:
             self._node.observers.consumers.add(service, native.consumer)
 
     def _own_service(self) -> str:
-        """The first one that this client has registered."""
+        """Return the first service that this client registered, or "" if there is none."""
         session_id = self._connection.handler.session
         session = self._node.catalog.sessions.find(session_id) if session_id else None
         return session.held[0] if session is not None and session.held else ""
@@ -163,7 +170,7 @@ class NativeWatches:
             native.consumer.on_sample(body)
 
     def end(self, watch_id: int) -> None:
-        """Close one; one that is not open is closed already."""
+        """Close a watch. Unknown ids are ignored."""
         native = self._open.pop(watch_id, None)
         if native is not None:
             native.reads.end_watch(native.watcher)
@@ -174,13 +181,13 @@ class NativeWatches:
                 self._usage.give_back("watches")
 
     def seen(self, watch_id: int, revision: int) -> None:
-        """The client has taken in what it was told up to there."""
+        """Record that the client has applied the watch's updates up to ``revision``."""
         native = self._open.get(watch_id)
         if native is not None:
             native.reads.confirm_watch(native.watcher, min(revision, native.watcher.sent))
 
     def catch_up(self) -> None:
-        """Tell each what it missed, as long as the client reads."""
+        """Send each watch the updates it missed, until the write buffer is full again."""
         for native in list(self._open.values()):
             if self._connection.is_slow:
                 break

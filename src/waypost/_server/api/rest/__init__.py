@@ -1,5 +1,5 @@
-"""The HTTP door: JSON, server-sent events, metrics and a page for people.
+"""The REST API, including server-sent events, metrics and the web console.
 
-Reading order: ``routes`` (what is served), ``handlers`` (what each does), ``bodies`` (what goes
-over the wire), ``door`` (from a request to its handler).  ``docs/http.md`` tells it to users.
+``routes`` lists the operations, ``handlers`` implements them, ``bodies`` defines the JSON types,
+and ``app`` dispatches requests. The user documentation is in ``docs/http.md``.
 """

@@ -1,8 +1,8 @@
-"""The door: JSON over HTTP, for programs in any language.
+"""The ASGI application that serves the REST API.
 
-What is asked most, a service without further conditions, is answered from bytes that are kept until
-it changes, and at once: no task is made for it.  Every answer that is not a success is a problem
-document.
+The most common request, resolving a service without filters, is served without creating a task. Its
+response is built from encoded bytes that are cached until the service changes. All errors are
+returned as RFC 9457 problem documents.
 """
 
 import copy
@@ -42,14 +42,16 @@ from waypost.model import PLAIN_QUERY
 _OF_SERVICES: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _OF_SERVICES + "{service}"
 _SERVICE: Final = "[^/]++(?:/[^/]++)?"
-"""A name, or a namespace, a slash and a name."""
+"""Matches a service name with an optional ``namespace/`` prefix."""
 _SPARE: Final = 64
-"""So many services may have gone before all that is kept is made anew."""
+"""The number of cache entries allowed beyond the number of services, so that removing a few
+services does not clear the whole cache.
+"""
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
 
 class _EncodedService(msgspec.Struct, frozen=True, gc=False):
-    """The parts of an answer that change only with its service."""
+    """The parts of a resolve response that can be cached until the service changes."""
 
     name: str
     instances: bytes
@@ -58,7 +60,7 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 
 
 class RestApi(HttpApi[Operation]):
-    """The JSON API of one node."""
+    """The REST API of one node."""
 
     def __init__(self, registry: NodeRegistry) -> None:
         streams = [operation for operation in OPERATIONS if operation.is_stream]
@@ -71,16 +73,22 @@ class RestApi(HttpApi[Operation]):
         self.streams = EventStreams()
         self._encoded = Cache[_EncodedService](lambda: len(self.reads.catalog.services) + _SPARE)
         self.openapi = document(OPERATIONS)
-        """The document of this very door."""
+        """The encoded OpenAPI document."""
 
     def filtered_for(self, reads: ReadView) -> "RestApi":
-        """Share all that is kept: it is kept by service, and tells nothing of checks."""
+        """Return a copy of the API that reads through ``reads``.
+
+        The copy can share the cache, because entries are per service and contain no check data.
+        """
         seen = copy.copy(self)
         seen.reads = reads
         return seen
 
     def at_once(self, scope: Scope) -> AtOnce:
-        """Answer a service without further conditions; if linearizably, then after a barrier."""
+        """Resolve a service without creating a task, if the request has no filters.
+
+        For a linearizable read, the first call returns a read barrier to wait for.
+        """
         path, query = scope["path"], scope["query_string"]
         is_plain = scope["method"] == "GET" and query in (b"", _LINEARIZABLE)
         if not is_plain or not path.startswith(_OF_SERVICES):
@@ -103,7 +111,7 @@ class RestApi(HttpApi[Operation]):
         return response
 
     async def respond(self, request: Request) -> AsgiResponse:
-        """Answer a request, and count it."""
+        """Handle a request and record its metrics."""
         started = request.scope.get("awaited_since") or time.perf_counter()
         response = await super().respond(request)
         route, method = "(unknown)", "(other)"
@@ -128,7 +136,7 @@ class RestApi(HttpApi[Operation]):
         return BufferedResponse(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
-        """The instances of a service that may be used, as JSON; None if it is not known."""
+        """Return the resolvable instances of a service as JSON, or None if it is unknown."""
         catalog = self.reads.catalog
         revision = catalog.service_revision(service)
         if revision is None:
@@ -148,7 +156,7 @@ class RestApi(HttpApi[Operation]):
     async def call(
         self, route: Operation, request: Request, parameters: dict[str, str]
     ) -> AsgiResponse:
-        """Call the handler of an operation with what the request says, all of it checked."""
+        """Validate the request's parameters and body, then call the operation's handler."""
         known = [parameter.name for parameter in route.parameters]
         query = Parameters(request.scope["query_string"], known)
         call = Call(self, request, parameters, query)
@@ -160,17 +168,19 @@ class RestApi(HttpApi[Operation]):
             elif route.is_body_optional:
                 body = route.body()
             else:
-                raise Invalid("body: is required: send a JSON object", field="body")
+                raise Invalid("The request body is required. Send a JSON object.", field="body")
         return await route.handler(call, body)
 
     def unknown_route(self, path: str) -> WaypostError:
-        """Say where all paths are listed."""
-        return UnknownRoute(f"nothing is served at {path[:200]!r}: /openapi.json lists what is")
+        """Return an error that points to the OpenAPI document."""
+        return UnknownRoute(
+            f"The path {path[:200]!r} does not exist. See /openapi.json for the available paths."
+        )
 
     def error_response(self, error: Exception) -> AsgiResponse:
-        """Tell an error as a problem document."""
+        """Return the error as a problem document."""
         return error_response(error)
 
     def close(self) -> None:
-        """Let every event stream end."""
+        """End all open event streams."""
         self.streams.closing.set()

@@ -1,7 +1,7 @@
-"""A backup: a snapshot of the registry as an answer, the bytes of a file, streamed.
+"""Stream a snapshot of the registry as an HTTP response.
 
-The state is that of one moment, however long the reader takes; a stream whose reader has gone ends.
-The footer of the file has its SHA-256: an answer that was cut short is not taken for a whole one.
+The snapshot reflects a single revision, however slowly the client reads, and streaming stops if the
+client disconnects. The file ends with a SHA-256 checksum, so truncated downloads are detected.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ CONTENT_TYPE: Final = "application/vnd.waypost.snapshot"
 
 
 class BackupStream:
-    """One snapshot on its way out: an ASGI response."""
+    """An ASGI response that streams one snapshot."""
 
     status_code: int = 200
 
@@ -27,13 +27,13 @@ class BackupStream:
         self._chunks = chunks
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
-        """Send it, until its end or until the reader leaves."""
+        """Send the snapshot, stopping early if the client disconnects."""
         self._backups.open += 1
         try:
             await run_until_disconnect(self._write(send), receive)
         finally:
             self._backups.open -= 1
-            self._chunks = iter(())  # a capture of the catalog ends with its iterator
+            self._chunks = iter(())  # Dropping the iterator releases the catalog snapshot.
 
     async def _write(self, send: Send) -> None:
         headers = [
@@ -44,5 +44,5 @@ class BackupStream:
         await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
         for chunk in self._chunks:
             await send({"type": "http.response.body", "body": chunk, "more_body": True})
-            await asyncio.sleep(0)  # others have their turn between the pieces
+            await asyncio.sleep(0)  # Yield to the event loop between chunks.
         await send({"type": "http.response.body", "body": b"", "more_body": False})

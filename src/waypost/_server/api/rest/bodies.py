@@ -1,8 +1,8 @@
-"""The bodies: what goes over HTTP as JSON, taken and answered.
+"""The JSON request and response bodies of the REST API.
 
-Bodies refuse fields that they do not know: a typo must not be silent.  What a field may hold is
-checked by ``waypost.model``, whose words are better than a schema's; the limits that stand here in
-``extra_json_schema`` are told to readers of ``/openapi.json`` and decide nothing.
+Request bodies reject unknown fields, so that typos are reported. Values are validated by
+``waypost.model``, which gives better error messages than a schema would. The limits in
+``extra_json_schema`` only document those rules in ``/openapi.json`` and are not enforced here.
 """
 
 import math
@@ -73,8 +73,17 @@ _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _WRONG_VALUE = re.compile(r"Invalid (?:enum )?value '(.*)'", re.DOTALL)
 _PLACES: Final = re.compile(r"\[(\d+)\]|([^.\[\]]+)")
 BATCH_ITEMS_MAX: Final = 1000
+"""The maximum number of items per batch.
+
+A batch is validated and proposed without yielding to the event loop, so its size must be bounded.
+"""
 DRAIN_S_DEFAULT: Final = 10.0
+"""How long a drain waits for watchers by default.
+
+It leaves most of Kubernetes' default 30 s termination grace period for the shutdown itself.
+"""
 DRAIN_S_MAX: Final = 300.0
+"""The maximum drain deadline, which bounds how long one request can stay open."""
 _PRINTABLE: Final = r"[^\x00-\x1f\x7f-\xa0]"
 _CONTROLS: Final = r"\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd"
 SERVICE_SCHEMA: Final[Mapping[str, Any]] = {
@@ -94,33 +103,39 @@ def _documented(description: str, **schema: Any) -> Meta:
 Host = Annotated[
     str,
     _documented(
-        "What consumers connect to: a host name or an IP address.",
+        "The host name or IP address that consumers connect to.",
         anyOf=[{"pattern": f"^[A-Za-z0-9._%-]{{1,{HOST_CHARS_MAX}}}$"}, {"format": "ipv6"}],
     ),
 ]
-Port = Annotated[int, _documented("What the service listens on.", minimum=1, maximum=65_535)]
+Port = Annotated[
+    int, _documented("The port that the instance listens on.", minimum=1, maximum=65_535)
+]
 Weight = Annotated[
     Annotated[float, Meta(extra_json_schema={"minimum": 0, "maximum": WEIGHT_MAX})] | None,
-    _documented("Share of the traffic relative to its siblings; 0 drains it, null is unknown."),
+    _documented(
+        "The share of traffic relative to the other instances. Use 0 for no traffic, or null "
+        "if the weight is unknown."
+    ),
 ]
 Text = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{0,{TEXT_CHARS_MAX}}}$"})]
 Key = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{1,{TEXT_CHARS_MAX}}}$"})]
-Tags = Annotated[tuple[str, ...], _documented("What queries filter by.")]
+Tags = Annotated[tuple[str, ...], _documented("Labels that queries can filter by.")]
 Pairs = Annotated[
     dict[Key, Annotated[str, Meta(extra_json_schema={"maxLength": META_VALUE_CHARS_MAX})]],
-    _documented("Whatever else consumers should know.", maxProperties=META_PAIRS_MAX),
+    _documented("Arbitrary key-value metadata for consumers.", maxProperties=META_PAIRS_MAX),
 ]
 Ports = Annotated[
     dict[
         Annotated[str, Meta(extra_json_schema={"minLength": 1})],
         Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 65_535})],
     ],
-    _documented("Further ports by name."),
+    _documented("Additional ports, keyed by name."),
 ]
 Ttl = Annotated[
     float,
     _documented(
-        f"Seconds that it outlives its last renewal, {TTL_MS_MIN / 1000:g} or more; 0 for ever.",
+        "The number of seconds after the last renewal at which the instance expires. Use at "
+        f"least {TTL_MS_MIN / 1000:g}, or 0 to never expire.",
         anyOf=[
             {"const": 0},
             {"type": "number", "minimum": TTL_MS_MIN / 1000, "maximum": TTL_MS_MAX / 1000},
@@ -130,14 +145,16 @@ Ttl = Annotated[
 Incarnation = Annotated[
     int,
     _documented(
-        "Which life of this id is meant; 0 for whichever it is.",
+        "The incarnation of the instance that the request applies to, or 0 for any.",
         minimum=0,
         maximum=INCARNATION_MAX,
     ),
 ]
-Why = Annotated[str, _documented("The reason, for people.", maxLength=WHY_CHARS_MAX)]
+Why = Annotated[
+    str, _documented("A human-readable reason for the health state.", maxLength=WHY_CHARS_MAX)
+]
 Seconds = Annotated[
-    float, _documented("How long to wait at most, in seconds.", minimum=0, maximum=DRAIN_S_MAX)
+    float, _documented("The maximum time to wait, in seconds.", minimum=0, maximum=DRAIN_S_MAX)
 ]
 Service = Annotated[str, Meta(extra_json_schema=dict(SERVICE_SCHEMA))]
 Id = Annotated[str, Meta(extra_json_schema=dict(ID_SCHEMA))]
@@ -152,27 +169,37 @@ def _seconds(description: str, least_ms: int, most_ms: int, *, or_none: bool = F
 
 
 class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is looked at, and how."""
+    """The definition of a health check."""
 
     kind: OpenKind
     target: Annotated[
         str,
         _documented(
-            "A URL; host:port; host:port/service for gRPC; service/instance for an alias; nothing "
-            "for ttl and manual.",
+            "The target of the check: a URL for HTTP, host:port for TCP, host:port/service for "
+            "gRPC, or service/instance for an alias. Leave it empty for ttl and manual checks.",
             maxLength=TARGET_CHARS_MAX,
         ),
     ] = ""
     interval: Annotated[
-        float, _seconds("Seconds between probes.", INTERVAL_MS_MIN, INTERVAL_MS_MAX)
+        float, _seconds("The time between probes, in seconds.", INTERVAL_MS_MIN, INTERVAL_MS_MAX)
     ] = INTERVAL_MS_DEFAULT / 1000
     timeout: Annotated[
         float,
-        _seconds("Seconds that a probe may take; 0 for 10.", 1, INTERVAL_MS_MAX, or_none=True),
+        _seconds(
+            "The probe timeout in seconds, or 0 for the default of 10 seconds.",
+            1,
+            INTERVAL_MS_MAX,
+            or_none=True,
+        ),
     ] = 0.0
     ttl: Annotated[
         float,
-        _seconds("Seconds that a report counts.", CHECK_TTL_MS_MIN, CHECK_TTL_MS_MAX, or_none=True),
+        _seconds(
+            "How long a reported result stays valid, in seconds.",
+            CHECK_TTL_MS_MIN,
+            CHECK_TTL_MS_MAX,
+            or_none=True,
+        ),
     ] = 0.0
     method: Annotated[str, Meta(extra_json_schema={"pattern": "^[A-Z]{1,16}$"})] = "GET"
     headers: Annotated[
@@ -191,7 +218,8 @@ class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     deregister_after: Annotated[
         float,
         _seconds(
-            "Seconds of being critical after which the instance is deregistered; 0 for never.",
+            "Deregister the instance after the check has been critical for this many seconds. "
+            "Use 0 to never deregister it.",
             1_000,
             DEREGISTER_AFTER_MS_MAX,
             or_none=True,
@@ -201,7 +229,7 @@ class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     notes: str = ""
 
     def check(self, check_id: str) -> Check:
-        """Build the check that it describes."""
+        """Convert this definition to a ``Check`` with the given id."""
         return Check(
             check_id,
             self.name,
@@ -224,46 +252,50 @@ class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class CheckBody(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is looked at, and how."""
+    """The definition of a health check."""
 
     status: Annotated[
         Literal["", "passing", "warning", "critical"],
         _documented(
-            "What a new check is taken to be until something is found; a known one keeps its own."
+            "The initial status of a new check, until its first result. An existing check keeps "
+            "its current status."
         ),
     ] = ""
 
 
 class OwnCheck(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A check that an instance brings with its registration."""
+    """A health check that is included in a registration."""
 
     id: Annotated[
-        str, _documented("Its name among the checks of the instance.", pattern=CHECK_ID_PATTERN)
+        str,
+        _documented(
+            "The check id, which must be unique within the instance.", pattern=CHECK_ID_PATTERN
+        ),
     ]
 
     def own(self) -> Check:
-        """Build the check that it describes, or raise ``Invalid``."""
+        """Convert this definition to a ``Check``. Raise ``Invalid`` if the id is malformed."""
         validate_instance_id(self.id)
         return self.check(self.id)
 
 
 class CheckReport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What was found."""
+    """The reported result of a health check."""
 
     status: CheckStatus
-    output: Annotated[str, _documented("In words, for people; cut at 4 KiB.")] = ""
+    output: Annotated[str, _documented("Human-readable output, truncated to 4 KiB.")] = ""
 
 
 class CheckView(msgspec.Struct, frozen=True, kw_only=True):
-    """A check, and what was found last."""
+    """A health check and its latest result."""
 
     id: str
     kind: CheckKind
     target: str
     args: tuple[str, ...]
-    """Of a script."""
+    """The command line of a script check."""
     runs_on: str
-    """The node that runs a script."""
+    """The node that runs a script check."""
     interval: float
     timeout: float
     ttl: float
@@ -285,14 +317,14 @@ class CheckView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The checks of an instance, by id."""
+    """The health checks of an instance, sorted by id."""
 
     revision: Revision
     checks: list[CheckView]
 
 
 def check_view(state: CheckState) -> CheckView:
-    """Make its JSON form."""
+    """Convert a check's state to its JSON representation."""
     check = state.check
     return CheckView(
         id=check.id,
@@ -322,17 +354,17 @@ def check_view(state: CheckState) -> CheckView:
 
 
 def _ms(seconds: float) -> int:
-    """Whole milliseconds, and never what is out of bounds within them."""
+    """Convert seconds to milliseconds, without rounding an invalid value into range."""
     exact = round(min(max(seconds, -1.0), 1e12) * 1000, 6)
     whole = math.floor(exact) if exact < 1e6 else math.ceil(exact)
     return whole or (-1 if seconds else 0)
 
 
-# What is taken
+# Request bodies
 
 
 class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a provider says of an instance."""
+    """The description of an instance to register."""
 
     host: Host
     port: Port
@@ -346,22 +378,23 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     health: Health = "passing"
     why: Why = ""
     incarnation: Incarnation = 0
-    node: Annotated[Text, _documented("The machine or agent that it runs on.")] = ""
+    node: Annotated[Text, _documented("The machine or agent that the instance runs on.")] = ""
     checks: Annotated[
         tuple[OwnCheck, ...] | None,
         _documented(
-            "All checks of its own; null, or none said, leaves those that it has.",
+            "The complete list of the instance's health checks. If null or omitted, the existing "
+            "checks are kept.",
             maxItems=CHECKS_PER_OWNER_MAX,
         ),
     ] = None
     mcp: Annotated[
         dict[str, Any] | None,
-        _documented("An MCP server's server.json; see docs/apis/agents.md."),
+        _documented("The server.json document of an MCP server. See docs/apis/agents.md."),
     ] = None
-    a2a: Annotated[dict[str, Any] | None, _documented("An agent's card.")] = None
+    a2a: Annotated[dict[str, Any] | None, _documented("The agent card of an A2A agent.")] = None
 
     def own_checks(self) -> tuple[Check, ...] | None:
-        """Build the checks that it describes, or raise ``Invalid``."""
+        """Return the validated checks, or None if the registration does not specify any."""
         if self.checks is None:
             return None
         own = tuple(check.own() for check in self.checks)
@@ -370,11 +403,11 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     @property
     def ttl_ms(self) -> int:
-        """The lease, in milliseconds; 0 for none."""
+        """The lease duration in milliseconds, or 0 if the instance never expires."""
         return round(self.ttl * 1000)
 
     def instance(self, service: str, instance_id: str) -> Instance:
-        """Build the instance that it describes, or raise ``Invalid``."""
+        """Convert the registration to an ``Instance``. Raise ``Invalid`` if a field is invalid."""
         instance = Instance(
             service,
             instance_id,
@@ -397,31 +430,31 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class HealthReport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How an instance is."""
+    """A new health state for an instance."""
 
     health: Health
     why: Why = ""
     incarnation: Incarnation = 0
 
     def check(self) -> None:
-        """Raise ``Invalid`` unless it is within limits."""
+        """Raise ``Invalid`` if a field is invalid."""
         validate_why(self.why)
         check_incarnation(self.incarnation)
 
 
 class DrainOrder(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How long a drain may take, and which life of the instance is meant."""
+    """The options for draining an instance."""
 
     deadline: Seconds = DRAIN_S_DEFAULT
     incarnation: Incarnation = 0
 
     @property
     def deadline_ms(self) -> int:
-        """The same in milliseconds; raises ``Invalid`` beyond the limits."""
+        """The deadline in milliseconds. Raises ``Invalid`` if it is out of range."""
         if not 0 <= self.deadline <= DRAIN_S_MAX:
             raise Invalid(
-                f"deadline: {self.deadline:g} s is outside 0 to {DRAIN_S_MAX:g} s: drain again if "
-                "watchers remain that have not seen it",
+                f"The deadline is {self.deadline:g} s, but must be between 0 and {DRAIN_S_MAX:g} "
+                "s. To wait longer, repeat the drain request.",
                 field="deadline",
             )
         return round(self.deadline * 1000)
@@ -435,13 +468,13 @@ class RegisterItem(
     tag_field="op",
     tag="register",
 ):
-    """One registration of a batch."""
+    """A batch item that registers an instance."""
 
     service: Service
     id: Id
 
     def check(self) -> None:
-        """Raise ``Invalid`` unless it is within limits."""
+        """Raise ``Invalid`` if a field is invalid."""
         self.instance(self.service, self.id)
         self.own_checks()
 
@@ -452,7 +485,7 @@ class _ItemOf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     incarnation: Incarnation = 0
 
     def check(self) -> None:
-        """Raise ``Invalid`` unless it is within limits."""
+        """Raise ``Invalid`` if a field is invalid."""
         validate_service(self.service)
         validate_instance_id(self.id)
         check_incarnation(self.incarnation)
@@ -461,25 +494,25 @@ class _ItemOf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 class RenewItem(
     _ItemOf, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="renew"
 ):
-    """One renewal of a batch."""
+    """A batch item that renews an instance's lease."""
 
 
 class DeregisterItem(
     _ItemOf, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="deregister"
 ):
-    """One removal of a batch."""
+    """A batch item that deregisters an instance."""
 
 
 class SetHealthItem(
     _ItemOf, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="set_health"
 ):
-    """One change of health of a batch."""
+    """A batch item that sets an instance's health."""
 
     health: Health
     why: Why = ""
 
     def check(self) -> None:
-        """Raise ``Invalid`` unless it is within limits."""
+        """Raise ``Invalid`` if a field is invalid."""
         super().check()
         validate_why(self.why)
 
@@ -488,30 +521,33 @@ BatchItem = RegisterItem | RenewItem | DeregisterItem | SetHealthItem
 
 
 class Batch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Many changes at once; a refused one does not undo the others."""
+    """Several changes in one request. A rejected item does not roll back the others."""
 
     items: Annotated[list[BatchItem], Meta(extra_json_schema={"maxItems": BATCH_ITEMS_MAX})]
 
     def check(self) -> None:
-        """Raise ``Invalid``, naming the item, unless all are within limits."""
+        """Raise ``Invalid`` if the batch is too large or an item is invalid."""
         if len(self.items) > BATCH_ITEMS_MAX:
             raise Invalid(
-                f"items: {len(self.items)} given, at most {BATCH_ITEMS_MAX}: send several batches",
+                f"The batch has {len(self.items)} items, but the limit is {BATCH_ITEMS_MAX}. "
+                "Split it into several batches.",
                 field="items",
             )
         for position, item in enumerate(self.items):
             try:
                 item.check()
             except Invalid as error:
-                at = f"items[{position}]."
-                raise Invalid(at + error.message, field=at + error.field) from None
+                raise Invalid(
+                    f"The batch item at index {position} is invalid. {error.message}",
+                    field=f"items[{position}].{error.field}",
+                ) from None
 
 
-# What is answered
+# Response bodies
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a registration."""
+    """The response to a registration."""
 
     revision: Revision
     incarnation: int
@@ -520,15 +556,15 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a change: from which revision on it is seen."""
+    """The response to a write, with the revision at which the write is visible."""
 
     revision: Revision
 
 
 class DrainReport(msgspec.Struct, frozen=True, gc=False):
-    """How a drain went: with ``unseen`` at 0 nobody who watches picks the instance any more.
+    """The result of a drain. If ``unseen`` is 0, no watcher picks the instance anymore.
 
-    Those who poll or cache, as Consul's and Eureka's clients do, are not counted.
+    Clients that poll or cache, such as Consul and Eureka clients, are not counted.
     """
 
     revision: Revision
@@ -537,7 +573,7 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchResult(msgspec.Struct, frozen=True, gc=False):
-    """What became of one item of a batch: done at a revision, or a problem."""
+    """The result of one batch item, with either a revision or an error."""
 
     status: int
     revision: Revision | UnsetType = UNSET
@@ -546,25 +582,25 @@ class BatchResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchReport(msgspec.Struct, frozen=True, gc=False):
-    """What became of a batch, item by item."""
+    """The results of a batch, in the order of its items."""
 
     revision: Revision
     results: list[BatchResult]
 
 
 class ServiceView(msgspec.Struct, frozen=True, gc=False):
-    """One service, in numbers."""
+    """A summary of one service."""
 
     service: ServiceName
     instances: int
     pickable: int
     revision: Revision
     since_ms: int
-    """Since when each of its instances is as healthy as it is."""
+    """The time of the last health change among the service's instances."""
 
 
 class ServicesResponse(msgspec.Struct, frozen=True, gc=False):
-    """Every service, and how fresh that is."""
+    """All services, with the revision, age and source of the data."""
 
     revision: Revision
     age_ms: int
@@ -573,7 +609,7 @@ class ServicesResponse(msgspec.Struct, frozen=True, gc=False):
 
 
 class ServiceResponse(msgspec.Struct, frozen=True, gc=False):
-    """The instances of a service, and how fresh that is."""
+    """The instances of a service, with the revision, age and source of the data."""
 
     service: ServiceName
     revision: Revision
@@ -583,7 +619,7 @@ class ServiceResponse(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChangeEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The data of a ``change`` event."""
+    """The payload of a ``change`` event."""
 
     revision: Revision
     kind: ChangeKind
@@ -593,40 +629,40 @@ class ChangeEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Alive(msgspec.Struct, frozen=True, gc=False):
-    """The process answers."""
+    """The response to a successful liveness check."""
 
     status: Literal["alive"] = "alive"
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
-    """The node takes writes."""
+    """The response to a successful readiness check."""
 
     status: Literal["ready"] = "ready"
 
 
 def check_incarnation(incarnation: int) -> None:
-    """Raise ``Invalid`` unless it may be an incarnation."""
+    """Raise ``Invalid`` if the incarnation is out of range."""
     if not 0 <= incarnation <= INCARNATION_MAX:
         raise Invalid(
-            f"incarnation: {incarnation} is outside 0 to {INCARNATION_MAX}: give the one that the "
-            "registration yielded, or leave it out",
+            f"The incarnation is {incarnation}, but must be between 0 and {INCARNATION_MAX}. Use "
+            "the value that the registration returned, or omit it.",
             field="incarnation",
         )
 
 
-# From the bytes of a body to its struct, or to an error that names the field
+# Decoding
 
 
 def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
-    """Read a body as ``kind``; raises ``Invalid`` naming the field that is wrong."""
+    """Decode a JSON body as ``kind``. Raise ``Invalid`` with the offending field on failure."""
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:
         raise _named(str(error), body, kind) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Invalid(f"body: not JSON: {error}", field="body") from None
+        raise Invalid(f"The request body is not valid JSON ({error}).", field="body") from None
     except RecursionError:
-        raise Invalid("body: nested too deeply for anything that is taken", field="body") from None
+        raise Invalid("The request body is nested too deeply.", field="body") from None
 
 
 def _named(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
@@ -634,35 +670,35 @@ def _named(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
     path = path.rstrip("`").lstrip(".")
     if (match := _MISSING.fullmatch(text)) is not None:
         field = f"{path}.{match[1]}".lstrip(".")
-        return Invalid(f"{field}: is required", field=field)
+        return Invalid(f"The field {field!r} is required.", field=field)
     if (match := _UNKNOWN.fullmatch(text)) is not None:
         field = f"{path}.{match[1][:80]}".lstrip(".")
         known = _names(_types_at(path, body, kind))
         hint = did_you_mean(match[1], known)
         return Invalid(
-            f"{field}: is not a field here; known are: {listed(known)}{hint}", field=field
+            f"Unknown field {field!r}. The valid fields are: {listed(known)}.{hint}", field=field
         )
     field = path or "body"
     if (match := _WRONG_VALUE.fullmatch(text)) is not None:
         allowed = _describe_types(_types_at(path, body, kind))
-        return Invalid(f"{field}: {none_of(match[1], allowed)}", field=field)
-    return Invalid(f"{field}: {text[0].lower()}{text[1:]}", field=field)
+        return Invalid(f"The field {field!r} is invalid. {none_of(match[1], allowed)}", field=field)
+    return Invalid(f"The field {field!r} is invalid. {text}.", field=field)
 
 
 def _types_at(path: str, body: bytes, kind: type[msgspec.Struct]) -> list[inspect.Type]:
-    """What may stand at a path; of structs with tags the one that the body names, if it does."""
+    """Return the types allowed at a JSON path, narrowing tagged unions by the body's tag."""
     value: Any = msgspec.json.decode(body)
     types = [inspect.type_info(kind)]
     for index, name in _PLACES.findall(path):
         types = [inner for each in types for inner in _inside(each, name)]
-        with suppress(LookupError, TypeError):  # the key may be there twice
+        with suppress(LookupError, TypeError):  # The body may contain a duplicate key.
             value = value[int(index) if index else name]
         types = [each for each in types if _is_meant(each, value)] or types
     return types
 
 
 def _inside(kind: inspect.Type, name: str) -> Iterator[inspect.Type]:
-    """What a field, or without a name an item, may be."""
+    """Yield the possible types of the field ``name``, or of a list's items."""
     match kind:
         case inspect.StructType(tag_field=tag_field, tag=tag) if name and name == tag_field:
             yield inspect.LiteralType((tag,))
@@ -673,7 +709,7 @@ def _inside(kind: inspect.Type, name: str) -> Iterator[inspect.Type]:
         case inspect.ListType(item_type=item) | inspect.VarTupleType(item_type=item):
             yield from _each(item)
         case _:
-            pass  # nothing is inside
+            pass  # Other types have no nested values to inspect.
 
 
 def _each(kind: inspect.Type) -> Iterator[inspect.Type]:
@@ -699,14 +735,14 @@ def _is_meant(kind: inspect.Type, value: object) -> bool:
 
 
 def _names(types: list[inspect.Type]) -> list[str]:
-    """The fields of structs."""
+    """Return the JSON field names of the struct types in ``types``."""
     structs = [each for each in types if isinstance(each, inspect.StructType)]
     tags = {each.tag_field: None for each in structs if each.tag_field}
     return [*tags, *(field.encode_name for each in structs for field in each.fields)]
 
 
 def _describe_types(types: list[inspect.Type]) -> list[str]:
-    """The values of literals."""
+    """Return the allowed values of the literal types in ``types``."""
     return [
         str(word) for each in types if isinstance(each, inspect.LiteralType) for word in each.values
     ]

@@ -1,4 +1,4 @@
-"""One call: what a request to the JSON API asks."""
+"""The request context that is passed to REST handlers."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 
 class Call:
-    """One request, as its handler sees it.
+    """A REST request with its path and query parameters.
 
-    It is checked as far as that needs no knowledge of the operation.
+    The service name and the ids in the path are validated on construction.
     """
 
     __slots__ = (
@@ -44,7 +44,7 @@ class Call:
         self.request = request
         self.query = query
         self.name = parameters.get("service", "")
-        """The service as the path writes it."""
+        """The service name as written in the path, before normalization."""
         self.service = validate_service(self.name) if self.name else ""
         self.id = parameters.get("id", "")
         self.file = parameters.get("file", "")
@@ -55,15 +55,15 @@ class Call:
 
     @property
     def sender(self) -> str:
-        """The client's address; empty if it sent the request on behalf of somebody else."""
+        """The client's address, or "" if the request was relayed for another client."""
         client = self.request.client
         return "" if client is None else sender_of(client.host, self.request.headers)
 
     def checks_of(self, body: Registration, instance: Instance) -> tuple[Check, ...] | None:
-        """The checks of a registration, as the registry keeps them."""
+        """Return the checks to store for a registration, or None to keep the existing checks."""
         checks = with_protocol_checks(instance, body.own_checks())
         return None if checks is None else self.registry.checks_from(self.sender, checks)
 
 
 Handler = Callable[[Call, Any], Awaitable[AsgiResponse]]
-"""Takes the call and the decoded body (None without one)."""
+"""A function that takes the call and the decoded body, or None if the operation has no body."""

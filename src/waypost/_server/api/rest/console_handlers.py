@@ -1,4 +1,4 @@
-"""What the console asks for: its own files, and what only people and their scripts need."""
+"""Handlers for the web console's static files and its diagnostic and admin endpoints."""
 
 import asyncio
 from collections import deque
@@ -27,7 +27,13 @@ from waypost.errors import Rejected
 from waypost.model import WEIGHT_MAX, Query, Revision, validate_service
 
 LISTED_MAX: Final = 200
+"""The maximum number of keys or audit entries per response.
+
+The console shows them on a single page.
+"""
 VALUE_BYTES_SHOWN: Final = 16_384
+"""The largest value that a key listing includes. It limits a full listing to about 3 MiB of values.
+"""
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 _HEADERS: Final = {
     "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "
@@ -38,47 +44,47 @@ _HEADERS: Final = {
 
 
 class PastInstances(msgspec.Struct, frozen=True):
-    """The instances of a service at some moment."""
+    """The instances that a service had at a past time."""
 
     instances: list[InstanceView]
     uncertain: list[str]
 
 
 class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A weight; null for an unknown one."""
+    """A new weight for an instance, or null if the weight is unknown."""
 
     weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None
 
 
 class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A key and its new value; null deletes it."""
+    """A key and its new value. A null value deletes the key."""
 
     key: Annotated[str, msgspec.Meta(min_length=1)]
     value: str | None
     revision: Annotated[int, msgspec.Meta(ge=0, lt=10**18)]
-    """That which the key has now; 0 if it is new."""
+    """The key's expected current revision, or 0 for a new key."""
 
 
 class KeyView(msgspec.Struct, frozen=True):
-    """A key, and who has locked it."""
+    """A key with its value and lock holder."""
 
     key: str
     value: str | None
-    """None if it is long, or no text."""
+    """The value, or None if it is too long or is not valid UTF-8."""
     bytes: int
     revision: Revision
     locked_by: str
 
 
 class KeysResponse(msgspec.Struct, frozen=True):
-    """The first keys under a prefix."""
+    """The first keys that match a prefix."""
 
     keys: list[KeyView]
     has_more: bool
 
 
 class IdentitySummary(msgspec.Struct, frozen=True):
-    """An identity.  Its tokens themselves are not known to the registry."""
+    """A summary of an identity. The registry does not store the tokens themselves."""
 
     name: str
     may: str
@@ -88,13 +94,13 @@ class IdentitySummary(msgspec.Struct, frozen=True):
 
 
 class IdentitiesResponse(msgspec.Struct, frozen=True):
-    """Who may do what."""
+    """All identities and their grants."""
 
     identities: list[IdentitySummary]
 
 
 class AuditResponse(msgspec.Struct, frozen=True):
-    """The last lines of this node's audit trail, the newest first."""
+    """The latest entries in this node's audit log, newest first."""
 
     lines: list[dict[str, Any]]
 
@@ -110,7 +116,7 @@ def _files() -> dict[str, bytes]:
 async def page(call: Call, body: None) -> Response:  # noqa: ARG001
     name = call.file or "index.html"
     if name not in _files():
-        raise UnknownRoute(f"the console has no file {name[:80]!r}: load its page again")
+        raise UnknownRoute(f"The console has no file named {name[:80]!r}. Reload the page.")
     return Response(_files()[name], headers=_HEADERS, media_type=_TYPES[name.rpartition(".")[2]])
 
 
@@ -192,7 +198,9 @@ async def change_key(call: Call, body: KeyBody) -> Response:
             PutKey(body.key, body.value.encode(), flags, body.revision)
         )
     if not is_done:
-        raise Rejected(f"revision: {body.key!r} has changed meanwhile: read it again")
+        raise Rejected(
+            f"The key {body.key!r} has changed since it was read. Read it again and retry."
+        )
     return json_response(Done(revision))
 
 
@@ -215,7 +223,7 @@ async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
-    require_request(AUDIT, "read the audit trail")
+    require_request(AUDIT, "read the audit log")
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))
     lines = (

@@ -1,7 +1,7 @@
-"""The errors: each as a problem document (RFC 9457), with what failed and what the caller can do.
+"""Convert errors to problem documents (RFC 9457).
 
-Every error that leaves this door is one of these, also for an unknown route.  ``code`` is stable
-and is what programs should look at; ``type`` is the same as a URN.
+The REST API returns every error in this format, including errors for unknown paths. Programs should
+match on ``code``, which is stable. ``type`` is the same code as a URN.
 """
 
 from typing import Final
@@ -18,7 +18,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Problem(msgspec.Struct, frozen=True, gc=False):
-    """A problem document (RFC 9457), with the members that Waypost adds."""
+    """A problem document (RFC 9457) with Waypost's extension members."""
 
     type: str
     title: str
@@ -26,23 +26,25 @@ class Problem(msgspec.Struct, frozen=True, gc=False):
     detail: str
     code: str
     retryable: bool
-    """Whether the same request may be sent again."""
+    """True if the same request may be retried."""
     field: str | UnsetType = UNSET
-    """Which part of the request is wrong."""
+    """The request field that is invalid."""
     retry_after: float | UnsetType = UNSET
-    """After how many seconds to try again."""
+    """The number of seconds to wait before retrying."""
 
 
 class NotReady(Unavailable):
-    """The node does not take writes now."""
+    """The node is not accepting writes."""
 
     code = "not-ready"
 
 
 def problem_of(error: Exception) -> Problem:
-    """Tell an error; one that is not ours is a bug of ours, and told without its insides."""
+    """Convert an error to a ``Problem``, hiding the details of unexpected exceptions."""
     if not isinstance(error, WaypostError):
-        return _problem(500, "internal", "the server failed at this request, and logged why", False)
+        return _problem(
+            500, "internal", "An internal error occurred. See the server log for details.", False
+        )
     return _problem(
         status_of(error),
         error.code,
@@ -54,7 +56,7 @@ def problem_of(error: Exception) -> Problem:
 
 
 def error_response(error: Exception) -> Response:
-    """Answer with an error."""
+    """Return an HTTP response with the error as a problem document."""
     problem = problem_of(error)
     return Response(_encode(problem), problem.status, headers_of(error), PROBLEM_TYPE)
 

@@ -1,7 +1,7 @@
-"""What each operation does.
+"""The handlers of the REST operations.
 
-A handler translates and decides nothing: it reads what the request says, calls one verb of the
-registry, and tells the outcome.  Errors are raised, and become problem documents in ``door``.
+Handlers contain no registry logic. Each parses the request, calls a registry operation and encodes
+the result. ``app`` converts the errors they raise to problem documents.
 """
 
 import asyncio
@@ -52,6 +52,10 @@ from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, Waypos
 from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service
 
 DIAL_BACK_S: Final = 0.25
+"""How long a registration waits for the reachability test of its address.
+
+The test only produces a warning, so it must not delay the response noticeably.
+"""
 
 _encode = msgspec.json.Encoder().encode
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
@@ -62,7 +66,7 @@ CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
 
 
 async def register(call: Call, body: Registration) -> Response:
-    """Register an instance, or refresh it."""
+    """Register an instance, or update an existing registration."""
     instance = body.instance(call.name, call.id)
     is_new = not _is_known(call)
     done = await call.registry.register(
@@ -78,14 +82,14 @@ async def register(call: Call, body: Registration) -> Response:
 
 
 async def renew(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Keep an instance's lease."""
+    """Renew an instance's lease."""
     return json_response(
         Done(await call.registry.renew(call.service, call.id, incarnation_of(call)))
     )
 
 
 async def set_health(call: Call, body: HealthReport) -> Response:
-    """Say how an instance is."""
+    """Set an instance's health."""
     body.check()
     revision = await call.registry.set_health(
         call.service, call.id, body.health, body.why, body.incarnation
@@ -94,30 +98,30 @@ async def set_health(call: Call, body: HealthReport) -> Response:
 
 
 async def drain(call: Call, body: DrainOrder) -> Response:
-    """Take an instance out of new picks, and wait until every watcher has seen it go."""
+    """Mark an instance as draining, and wait until every watcher has seen the change."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
     return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen))
 
 
 async def undrain(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Let a drained instance be chosen again."""
+    """Return a drained instance to service."""
     return json_response(
         Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
     )
 
 
 async def deregister(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Remove an instance."""
+    """Deregister an instance."""
     return json_response(
         Done(await call.registry.deregister(call.service, call.id, incarnation_of(call)))
     )
 
 
 async def batch(call: Call, body: Batch) -> Response:
-    """Do many changes at once.
+    """Apply a batch of changes.
 
-    All are offered before the event loop turns, so they share one log entry.
+    All items are proposed in the same event loop iteration, so they share one log entry.
     """
     body.check()
     results = await asyncio.gather(*(_result(_perform(call, item)) for item in body.items))
@@ -158,7 +162,7 @@ async def _result(work: Coroutine[Any, Any, BatchResult]) -> BatchResult:
 
 
 def incarnation_of(call: Call) -> int:
-    """Which life of an instance the parameters name; 0 for whichever it is."""
+    """Return the ``incarnation`` query parameter, or 0 to match any incarnation."""
     incarnation = call.query.number("incarnation")
     check_incarnation(incarnation)
     return incarnation
@@ -173,15 +177,18 @@ def _is_known(call: Call) -> bool:
 
 
 async def _dial_back(call: Call) -> tuple[str, ...]:
-    """Warn of an address that cannot be reached from here; never takes long, never fails."""
+    """Test the registered address and return a warning if it is unreachable.
+
+    The test takes at most ``DIAL_BACK_S`` and never fails the registration.
+    """
     try:
         async with asyncio.timeout(DIAL_BACK_S):
             verified = await call.registry.verify(call.service, call.id, call.sender)
     except TimeoutError:
-        return (f"the advertised address did not answer within {DIAL_BACK_S * 1000:g} ms",)
+        return (f"The advertised address did not respond within {DIAL_BACK_S * 1000:g} ms.",)
     except NotDialled:
         return ()
-    except WaypostError as error:  # it was removed meanwhile
+    except WaypostError as error:  # The instance was removed in the meantime.
         return (error.message,)
     return () if verified.reachable else (verified.why,)
 
@@ -190,7 +197,7 @@ async def _dial_back(call: Call) -> tuple[str, ...]:
 
 
 async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Every service, in numbers."""
+    """Return a summary of every service."""
     listed = await call.reads.at_site(call.query.one("site")).list_from()
     views = [
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
@@ -200,7 +207,7 @@ async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
-    """The instances of a service that meet every condition given."""
+    """Return the instances of a service that match all filters in the query."""
     query = call.query
     conditions = conditions_of(call, "resolvable")
     site = query.one("site")
@@ -215,7 +222,8 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     )
     if not resolved.known:
         raise UnknownService(
-            f"no instance of {call.service!r} is registered: check the name, or register one"
+            f"The service {call.service!r} has no registered instances. Check the name, or "
+            "register an instance."
         )
     instances = _encode([instance_view(record) for record in resolved.records])
     headers = {"etag": etag(instances)}
@@ -232,7 +240,7 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
 def service_response(
     service: str, revision: Revision, age_ms: int, source: Source, instances: bytes
 ) -> bytes:
-    """Write a ``ServiceResponse`` around instances that are encoded already."""
+    """Encode a ``ServiceResponse`` whose instances are already encoded."""
     return b'{"service":%b,"revision":%d,"age_ms":%d,"source":"%b","instances":%b}' % (
         _encode(service),
         revision,
@@ -243,19 +251,20 @@ def service_response(
 
 
 def etag(instances: bytes) -> str:
-    """A tag of a service's instances, encoded; it moves with them and not with the revision.
+    """Return a weak ETag for the encoded instances, independent of the revision.
 
-    It differs from process to process, which only costs a client of two nodes an answer in full.
+    The hash differs between processes. The only cost is one full response when a client switches to
+    another node.
     """
     return f'W/"{hash(instances) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
 
 
 def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
-    """Whether a request says, by ``If-None-Match``, that its client has what this tag stands for.
+    """Return True if the request's ``If-None-Match`` header matches ``tag``.
 
-    It may list several tags, weak or strong (RFC 9110, section 13.1.2), and scripts leave the
-    quotes out.  The digits alone tell: no other tag contains them but what a proxy made of this
-    one, such as ``"DIGITS-gzip"``.
+    The header may list several weak or strong tags (RFC 9110, section 13.1.2), and scripts often
+    omit the quotes. Searching for the tag's hex digits handles all of these cases, and also matches
+    tags that a proxy has rewritten, such as ``"DIGITS-gzip"``.
     """
     for name, value in headers:
         if name == b"if-none-match" and (tag[3:-1].encode() in value or value.strip() == b"*"):
@@ -264,29 +273,29 @@ def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
 
 
 async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
-    """Follow services: a snapshot, or what was missed, and then every change, in order."""
+    """Stream a snapshot or the missed changes, followed by every new change in order."""
     services = frozenset(map(validate_service, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
     streams = call.api.streams
     streams.admit()
-    # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
-    # own, and no single id from which all of them could resume.
+    # For several services, filter a single watch on all services. Separate watches would advance
+    # independently, so there would be no single event id to resume from.
     alone = next(iter(services)) if len(services) == 1 else ""
     items = follow(call.reads.across_sites(), PRINCIPAL.get(), alone, since, services)
     return EventStream(streams, items, await anext(items), frozenset() if alone else services)
 
 
-# The node
+# Node
 
 
 async def status(call: Call, body: None) -> Response:  # noqa: ARG001
-    """How this node is."""
+    """Return the status of this node."""
     return status_response(call.registry.status())
 
 
 async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
-    """Everything that the registry holds, as a file to restore from."""
+    """Stream a backup of the whole registry."""
     backups = call.registry.backups
     backups.admit()
     consistency: Consistency = call.query.choice("consistency", CONSISTENCIES, "default")
@@ -295,22 +304,28 @@ async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
 
 
 async def healthz(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Whether the process answers."""
+    """Report that the process is alive."""
     return json_response(Alive())
 
 
 async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Whether the node takes writes: it has a leader, a disk that works, and has caught up."""
+    """Report whether the node accepts writes.
+
+    A node is ready if it has a leader and a working disk and has caught up with the log.
+    """
     is_ready, why = call.registry.is_ready()
     if not is_ready:
-        raise NotReady(f"not ready: {why}")
+        raise NotReady(f"The node is not ready: {why}")
     return json_response(Ready())
 
 
 async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
-    """What the node counts, for Prometheus."""
+    """Return the node's metrics in the Prometheus text format."""
     streams = family(
-        "waypost_http_streams", "gauge", "Event streams open.", [({}, call.api.streams.open)]
+        "waypost_http_streams",
+        "gauge",
+        "Number of open event streams.",
+        [({}, call.api.streams.open)],
     )
     own = (*call.api.metrics.lines(), *streams)
     of_services = await call.registry.service_metrics()
@@ -321,12 +336,12 @@ async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
-    """The description of this API."""
+    """Return the OpenAPI document."""
     return Response(call.api.openapi, media_type="application/json")
 
 
 def conditions_of(call: Call, health: HealthFilter) -> Query:
-    """What instances must meet; ``health`` is the default."""
+    """Parse the instance filters in the query, using ``health`` as the default health filter."""
     query = call.query
     return Query(
         health=query.choice("health", HEALTH_FILTERS, health),
@@ -350,7 +365,7 @@ def status_response(value: msgspec.Struct) -> Response:
 
 
 async def put_check(call: Call, body: CheckBody) -> Response:
-    """Give an instance a check, or replace one; repeating it changes nothing."""
+    """Add or replace a health check on an instance. The operation is idempotent."""
     _validate_incarnation(call)
     (check,) = call.registry.checks_from(call.sender, (body.check(call.check),))
     known = call.reads.catalog.checks.own((call.service, call.id))
@@ -361,13 +376,13 @@ async def put_check(call: Call, body: CheckBody) -> Response:
 
 
 async def drop_check(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Take a check away."""
+    """Remove a health check."""
     _validate_incarnation(call)
     return json_response(Done(await call.registry.drop_check(call.service, call.id, call.check)))
 
 
 async def report_check(call: Call, body: CheckReport) -> Response:
-    """Say what a check found."""
+    """Record a reported result for a health check."""
     _validate_incarnation(call)
     revision = await call.registry.report_check(
         call.service, call.id, call.check, body.status, body.output
@@ -376,7 +391,7 @@ async def report_check(call: Call, body: CheckReport) -> Response:
 
 
 async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Tell the checks of an instance."""
+    """Return the health checks of an instance."""
     call.reads.record(call.service, call.id)
     states = call.reads.catalog.checks.own((call.service, call.id))
     response = ChecksResponse(revision=call.reads.revision, checks=list(map(check_view, states)))
@@ -384,16 +399,17 @@ async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Tell one check, and what was found last."""
+    """Return one health check with its latest result."""
     call.reads.record(call.service, call.id)
     for state in call.reads.catalog.checks.own((call.service, call.id)):
         if state.check.id == call.check:
             return json_response(check_view(state))
     raise UnknownCheck(
-        f"{call.service}/{call.id} has no check {call.check!r}: it is gone, or was never put there"
+        f"The instance {call.service}/{call.id} has no check {call.check!r}. The check was "
+        "removed or never added."
     )
 
 
 def _validate_incarnation(call: Call) -> None:
-    """Refuse an older copy of the instance, if it says which one it is."""
+    """Reject the request if it specifies an outdated incarnation of the instance."""
     validate_incarnation(call.reads.catalog, call.service, call.id, incarnation_of(call))

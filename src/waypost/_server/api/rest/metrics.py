@@ -1,6 +1,8 @@
-"""The metrics: requests to the JSON API, and the text in which Prometheus reads those of the node.
+"""REST request metrics and the Prometheus text format.
 
-Format: https://prometheus.io/docs/instrumenting/exposition_formats/ ("Text-based format").
+The format is written directly because it takes only a few functions, and because the node's metrics
+are computed at scrape time and rendered without blocking the event loop. See
+https://prometheus.io/docs/instrumenting/exposition_formats/ ("Text-based format").
 """
 
 import math
@@ -14,10 +16,13 @@ from waypost._server.registry.metrics import Metric
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+"""The latency histogram's bucket bounds, ranging from cached reads to writes that wait for an
+election.
+"""
 
 
 class HttpMetrics:
-    """What this door counts: requests by route, method and status, and how long they took."""
+    """Request counts by route, method and status, and request latencies by route."""
 
     def __init__(self) -> None:
         self._requests: dict[tuple[str, str, int], int] = {}
@@ -25,7 +30,7 @@ class HttpMetrics:
         self._seconds: dict[str, float] = {}
 
     def observe(self, route: str, method: str, status: int, seconds: float) -> None:
-        """Count one request."""
+        """Record one request."""
         key = (route, method, status)
         self._requests[key] = self._requests.get(key, 0) + 1
         counts = self._latencies.get(route)
@@ -35,14 +40,20 @@ class HttpMetrics:
         self._seconds[route] = self._seconds.get(route, 0.0) + seconds
 
     def lines(self) -> Iterator[str]:
-        """Tell them in the exposition format."""
+        """Yield the metrics as lines in the Prometheus text format."""
         requests = [
             ({"route": route, "method": method, "status": str(status)}, float(count))
             for (route, method, status), count in self._requests.items()
         ]
-        yield from family("waypost_http_requests_total", "counter", "HTTP requests.", requests)
+        yield from family(
+            "waypost_http_requests_total", "counter", "Total number of HTTP requests.", requests
+        )
         name = "waypost_http_request_seconds"
-        yield from _head(name, "histogram", "Time from a request's head to its answer's.")
+        yield from _head(
+            name,
+            "histogram",
+            "Time from receiving the request headers to sending the response headers.",
+        )
         for route, counts in self._latencies.items():
             below = 0
             for bound, count in zip((*BUCKETS_S, math.inf), counts, strict=True):
@@ -53,7 +64,7 @@ class HttpMetrics:
 
 
 async def exposition(metrics: Iterable[Metric], lines: Iterable[str]) -> bytes:
-    """Write the node's metrics and the lines of a door's own."""
+    """Render ``metrics`` in the Prometheus text format, followed by the preformatted ``lines``."""
     text = (line for m in metrics for line in family(m.name, m.kind, m.help, m.samples))
     return "".join([f"{line}\n" async for line in cooperatively(chain(text, lines))]).encode()
 
@@ -61,7 +72,7 @@ async def exposition(metrics: Iterable[Metric], lines: Iterable[str]) -> bytes:
 def family(
     name: str, kind: str, help_: str, samples: Iterable[tuple[Mapping[str, str], float]]
 ) -> Iterator[str]:
-    """One family: what it is, and its samples."""
+    """Yield the HELP, TYPE and sample lines of one metric family."""
     yield from _head(name, kind, help_)
     if kind == "histogram":
         *buckets, (_, total) = samples

@@ -1,4 +1,9 @@
-"""What an operation tells of itself, and the OpenAPI 3.1 document that is made of all of them."""
+"""Describe REST operations and generate the OpenAPI 3.1 document from them.
+
+No OpenAPI library is used. msgspec already generates the JSON schemas of the bodies, and the rest
+of the document is a direct mapping of the route table. Generators such as FastAPI's would require
+their own router and model classes.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -14,15 +19,15 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.errors import PROBLEM_TYPE, Problem
 
 _DESCRIPTIONS: Final = {
-    200: "Done.",
-    201: "Done, and new.",
-    304: "Nothing of it has changed since the answer with that ETag.",
+    200: "The request succeeded.",
+    201: "The resource was created.",
+    304: "The instances have not changed since the response with the given ETag.",
 }
 _IN_PATH: Final = {
-    "service": "A service: its name, or its namespace, a slash and its name.",
-    "id": "An instance of it.",
-    "check": "A check of that instance.",
-    "file": "A script or the style sheet of the console.",
+    "service": "The service name, optionally prefixed with a namespace and a slash.",
+    "id": "The instance id.",
+    "check": "The health check id.",
+    "file": "The name of a console script or style sheet.",
 }
 _SCHEMAS: Final = {
     "service": SERVICE_SCHEMA,
@@ -42,32 +47,32 @@ class Parameter(msgspec.Struct, frozen=True):
 
 
 class Operation(Route[Handler], frozen=True, kw_only=True):
-    """One method at one path.
+    """A route with the metadata for its OpenAPI description.
 
-    A ``{service}`` in the path may have its namespace before a slash.
+    A ``{service}`` path parameter may include a ``namespace/`` prefix.
     """
 
     summary: str
     responses: Mapping[int, Any]
-    """By status: a struct for JSON, or a content type."""
+    """The response for each status code, as a struct type for JSON or as a content type."""
     body: type[msgspec.Struct] | None = None
     is_body_optional: bool = False
-    """Whether no body means one of defaults."""
+    """True if a missing body is treated as a body with default values."""
     parameters: tuple[Parameter, ...] = ()
 
     @property
     def name(self) -> str:
-        """What it is called in ``/openapi.json``."""
+        """The ``operationId`` in the OpenAPI document."""
         return getattr(self.handler, "__name__", "")
 
     @property
     def is_stream(self) -> bool:
-        """Whether its answer is made while it is read."""
+        """True if the response is streamed."""
         return bool({"text/event-stream", SNAPSHOT_TYPE} & set(map(str, self.responses.values())))
 
 
 def document(operations: Iterable[Operation]) -> bytes:
-    """Describe the operations."""
+    """Return the OpenAPI document for the operations, encoded as JSON."""
     operations = tuple(operations)
     structs = _structs_of(operations)
     references, components = msgspec.json.schema_components(
@@ -91,7 +96,8 @@ def document(operations: Iterable[Operation]) -> bytes:
             "components": {"schemas": components},
         }
     )
-    # The schemas have the wire names of fields. See ``status_json_view``.
+    # The schemas use the native protocol's field name, which ``status_json_view`` renames in
+    # responses.
     return encoded.replace(b'"trouble"', b'"unready_reason"')
 
 
@@ -115,7 +121,7 @@ def _operation_schema(operation: Operation, by_struct: dict[Any, Any]) -> dict[s
                 for status, kind in operation.responses.items()
             },
             "default": {
-                "description": "A problem.",
+                "description": "An error, as an RFC 9457 problem document.",
                 "content": {PROBLEM_TYPE: {"schema": by_struct[Problem]}},
             },
         },
@@ -153,7 +159,7 @@ def _in_path(name: str) -> dict[str, Any]:
 
 
 def _in_query(parameters: Iterable[Parameter]) -> list[dict[str, Any]]:
-    """Tell them all but ``meta.*``, whose names OpenAPI has no way to describe."""
+    """Describe the query parameters, except ``meta.*``, which OpenAPI cannot express."""
     return [
         {
             "name": parameter.name,

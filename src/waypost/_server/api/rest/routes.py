@@ -1,7 +1,6 @@
-"""The routes: every operation of the JSON API, where it is served, and what it takes and answers.
+"""The route table of the REST API.
 
-Requests are routed by this table and ``/openapi.json`` is made from it, so neither can say what the
-other does not.
+Both the router and ``/openapi.json`` are built from this table, so they cannot disagree.
 """
 
 from typing import Final
@@ -42,24 +41,26 @@ _CHECK: Final = f"{_INSTANCE}/checks/{{check}}"
 _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
     "incarnation",
-    "Only of this life of the instance.",
+    "Only apply the request to this incarnation of the instance.",
     {"type": "integer", "minimum": 0, "maximum": INCARNATION_MAX},
 )
 
 _CONDITIONS: Final = (
-    Parameter("tag", "A tag that the instances have.", is_repeatable=True),
-    Parameter("zone", "The zone that they are in."),
-    Parameter("version", "The version that they run."),
-    Parameter("meta.*", "The value that they have under a key of their meta data."),
+    Parameter("tag", "Only include instances with this tag.", is_repeatable=True),
+    Parameter("zone", "Only include instances in this zone."),
+    Parameter("version", "Only include instances with this version."),
+    Parameter("meta.*", "Only include instances whose metadata has this value for the key."),
 )
 _HEALTH: Final = Parameter(
     "health",
-    "The health that they have.",
+    "Only include instances in this health state.",
     {"type": "string", "enum": list(handlers.HEALTH_FILTERS)},
 )
-_SITE: Final = Parameter("site", "Only at this site, which may be another one.")
-_LIMIT: Final = Parameter("limit", "About how many to list.", _REVISION)
-_TIME_FORMAT: Final = "2h for so long ago, or a time of ISO 8601, by default in UTC."
+_SITE: Final = Parameter("site", "Only include results from this site, which may be a remote site.")
+_LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _REVISION)
+_TIME_FORMAT: Final = (
+    "An ISO 8601 time (UTC by default), or a duration such as 2h for two hours ago."
+)
 
 
 def _read(
@@ -76,14 +77,16 @@ def _read(
 
 
 _OF_THE_CONSOLE: Final = (
-    _read("/", console.page, "The console, for people", "text/html; charset=utf-8"),
-    _read("/console/{file}", console.console_file, "A file of the console", "text/*"),
+    _read("/", console.page, "Get the web console", "text/html; charset=utf-8"),
+    _read(
+        "/console/{file}", console.console_file, "Get a static file of the web console", "text/*"
+    ),
     _read(
         "/api/v1/overview",
         console.overview,
-        "The members, and the worst services",
+        "Get the cluster members and the least healthy services",
         Overview,
-        Parameter("name", "A part of a service's name."),
+        Parameter("name", "Only include services whose name contains this text."),
         _LIMIT,
         _HEALTH,
         *_CONDITIONS,
@@ -91,42 +94,54 @@ _OF_THE_CONSOLE: Final = (
     _read(
         "/api/v1/history",
         console.history,
-        "The changes of instances, the newest first",
+        "List instance changes, newest first",
         PastChanges,
-        Parameter("service", "Only of this service."),
-        Parameter("id", "Only of this instance."),
+        Parameter("service", "Only include changes to this service."),
+        Parameter("id", "Only include changes to this instance."),
         Parameter("since", _TIME_FORMAT),
-        Parameter("before", "Only before this revision.", _REVISION),
+        Parameter("before", "Only include changes before this revision.", _REVISION),
         _LIMIT,
     ),
     _read(
         "/api/v1/past/{service}",
         console.service_at,
-        "The instances that a service had",
+        "Get the instances of a service at a past time",
         console.PastInstances,
         Parameter("at", _TIME_FORMAT),
         _HEALTH,
         *_CONDITIONS,
     ),
     _read(
-        "/api/v1/consensus", console.consensus, "The latest elections and writes", ConsensusReport
+        "/api/v1/consensus", console.consensus, "Get recent elections and writes", ConsensusReport
     ),
-    _read("/api/v1/graph", console.graph, "Who watches whom", Graph),
-    _read("/api/v1/calls/{service}", console.calls, "How consumers have chosen", SampledCalls),
-    _read("/api/v1/identities", console.identities, "Who may do what", console.IdentitiesResponse),
-    _read("/api/v1/audit", console.audit, "The end of the audit trail", console.AuditResponse),
+    _read("/api/v1/graph", console.graph, "Get the service dependency graph", Graph),
+    _read(
+        "/api/v1/calls/{service}",
+        console.calls,
+        "Get samples of consumers' load balancing decisions",
+        SampledCalls,
+    ),
+    _read(
+        "/api/v1/identities",
+        console.identities,
+        "List identities and their grants",
+        console.IdentitiesResponse,
+    ),
+    _read(
+        "/api/v1/audit", console.audit, "Get the latest audit log entries", console.AuditResponse
+    ),
     _read(
         "/api/v1/keys",
         console.list_keys,
         "List keys",
         console.KeysResponse,
-        Parameter("prefix", "What they begin with."),
+        Parameter("prefix", "Only include keys with this prefix."),
     ),
     Operation(
         method="POST",
         path="/api/v1/keys",
         handler=console.change_key,
-        summary="Set or delete a key, unless it has changed",
+        summary="Set or delete a key if its revision matches",
         body=console.KeyBody,
         responses={200: Done},
     ),
@@ -134,7 +149,7 @@ _OF_THE_CONSOLE: Final = (
         method="POST",
         path=f"{_INSTANCE}/weight",
         handler=console.set_weight,
-        summary="Change the weight of an instance",
+        summary="Set the weight of an instance",
         body=console.WeightBody,
         responses={200: Done},
     ),
@@ -144,7 +159,7 @@ OPERATIONS: Final = (
         method="GET",
         path=SERVICES_PATH,
         handler=handlers.list_services,
-        summary="List every service",
+        summary="List all services",
         parameters=(_SITE,),
         responses={200: ServicesResponse},
     ),
@@ -156,19 +171,22 @@ OPERATIONS: Final = (
         parameters=(
             Parameter(
                 "health",
-                "What to resolve to: those that a consumer should use, all, or one health.",
+                "The health state to match. 'resolvable' returns the instances that consumers "
+                "should use, and 'any' returns all instances.",
                 {"type": "string", "enum": list(handlers.HEALTH_FILTERS), "default": "resolvable"},
             ),
             _SITE,
             *_CONDITIONS,
             Parameter(
                 "consistency",
-                "How much the answer may lag: as this node has it, or not at all.",
+                "'default' reads this node's local data. 'linearizable' includes every write "
+                "acknowledged before the request.",
                 {"type": "string", "enum": list(handlers.CONSISTENCIES), "default": "default"},
             ),
             Parameter(
                 "max_stale",
-                "Refuse rather than answer from older data: 2s, 500ms or seconds.",
+                "Fail if the data is older than this duration, such as 2s, 500ms or a number of "
+                "seconds.",
                 {"type": "string", "pattern": DURATION_PATTERN, "maxLength": DURATION_CHARS_MAX},
             ),
         ),
@@ -178,7 +196,7 @@ OPERATIONS: Final = (
         method="PUT",
         path=_INSTANCE,
         handler=handlers.register,
-        summary="Register an instance, or refresh it",
+        summary="Register or update an instance",
         body=Registration,
         responses={200: Registered, 201: Registered},
     ),
@@ -186,7 +204,7 @@ OPERATIONS: Final = (
         method="DELETE",
         path=_INSTANCE,
         handler=handlers.deregister,
-        summary="Remove an instance",
+        summary="Deregister an instance",
         parameters=(_INCARNATION,),
         responses={200: Done},
     ),
@@ -194,7 +212,7 @@ OPERATIONS: Final = (
         method="POST",
         path=f"{_INSTANCE}/renew",
         handler=handlers.renew,
-        summary="Keep an instance's lease",
+        summary="Renew the lease of an instance",
         parameters=(_INCARNATION,),
         responses={200: Done},
     ),
@@ -202,7 +220,7 @@ OPERATIONS: Final = (
         method="POST",
         path=f"{_INSTANCE}/health",
         handler=handlers.set_health,
-        summary="Say how an instance is",
+        summary="Set the health of an instance",
         body=HealthReport,
         responses={200: Done},
     ),
@@ -210,7 +228,7 @@ OPERATIONS: Final = (
         method="POST",
         path=f"{_INSTANCE}/drain",
         handler=handlers.drain,
-        summary="Take an instance out of new picks, and wait until every watcher knows",
+        summary="Drain an instance and wait until every watcher has seen the change",
         body=DrainOrder,
         is_body_optional=True,
         responses={200: DrainReport},
@@ -219,7 +237,7 @@ OPERATIONS: Final = (
         method="POST",
         path=f"{_INSTANCE}/undrain",
         handler=handlers.undrain,
-        summary="Let a drained instance be chosen again",
+        summary="Return a drained instance to service",
         parameters=(_INCARNATION,),
         responses={200: Done},
     ),
@@ -227,14 +245,14 @@ OPERATIONS: Final = (
         method="GET",
         path=f"{_INSTANCE}/checks",
         handler=handlers.list_checks,
-        summary="The checks of an instance",
+        summary="List the health checks of an instance",
         responses={200: ChecksResponse},
     ),
     Operation(
         method="PUT",
         path=_CHECK,
         handler=handlers.put_check,
-        summary="Give an instance a health check, or replace one",
+        summary="Add or replace a health check",
         parameters=(_INCARNATION,),
         body=CheckBody,
         responses={200: Done},
@@ -243,14 +261,14 @@ OPERATIONS: Final = (
         method="GET",
         path=_CHECK,
         handler=handlers.show_check,
-        summary="A check, and what was found last",
+        summary="Get a health check and its latest result",
         responses={200: CheckView},
     ),
     Operation(
         method="DELETE",
         path=_CHECK,
         handler=handlers.drop_check,
-        summary="Take a check away",
+        summary="Remove a health check",
         parameters=(_INCARNATION,),
         responses={200: Done},
     ),
@@ -258,7 +276,7 @@ OPERATIONS: Final = (
         method="POST",
         path=f"{_CHECK}/report",
         handler=handlers.report_check,
-        summary="Say what a check found",
+        summary="Report the result of a health check",
         parameters=(_INCARNATION,),
         body=CheckReport,
         responses={200: Done},
@@ -267,7 +285,7 @@ OPERATIONS: Final = (
         method="POST",
         path="/api/v1/batch",
         handler=handlers.batch,
-        summary="Do many changes at once",
+        summary="Apply a batch of changes",
         body=Batch,
         responses={200: BatchReport},
     ),
@@ -275,10 +293,12 @@ OPERATIONS: Final = (
         method="GET",
         path="/api/v1/watch",
         handler=handlers.watch,
-        summary="Follow services as server-sent events",
+        summary="Watch services as server-sent events",
         parameters=(
-            Parameter("service", "A service to follow; none follows all.", is_repeatable=True),
-            Parameter("since", "Tell what changed after this revision.", _REVISION),
+            Parameter(
+                "service", "A service to watch. Omit it to watch all services.", is_repeatable=True
+            ),
+            Parameter("since", "Send the changes after this revision.", _REVISION),
         ),
         responses={200: "text/event-stream"},
     ),
@@ -286,18 +306,19 @@ OPERATIONS: Final = (
         method="GET",
         path="/api/v1/status",
         handler=handlers.status,
-        summary="How this node is",
+        summary="Get the status of this node",
         responses={200: NodeStatus},
     ),
     Operation(
         method="GET",
         path="/api/v1/snapshot",
         handler=handlers.snapshot,
-        summary="Everything that the registry holds, as a file to restore from",
+        summary="Download a backup of the registry",
         parameters=(
             Parameter(
                 "consistency",
-                "Whether it has all that was acknowledged before, or what this node knows.",
+                "'default' backs up this node's local data. 'linearizable' includes every write "
+                "acknowledged before the request.",
                 {"type": "string", "enum": list(handlers.CONSISTENCIES), "default": "default"},
             ),
         ),
@@ -307,28 +328,28 @@ OPERATIONS: Final = (
         method="GET",
         path="/healthz",
         handler=handlers.healthz,
-        summary="Whether the process answers",
+        summary="Check that the process is alive",
         responses={200: Alive},
     ),
     Operation(
         method="GET",
         path="/readyz",
         handler=handlers.readyz,
-        summary="Whether the node takes writes",
+        summary="Check that the node accepts writes",
         responses={200: Ready},
     ),
     Operation(
         method="GET",
         path="/metrics",
         handler=handlers.metrics,
-        summary="What the node counts, for Prometheus",
+        summary="Get Prometheus metrics",
         responses={200: CONTENT_TYPE},
     ),
     Operation(
         method="GET",
         path="/openapi.json",
         handler=handlers.openapi,
-        summary="The description of this API",
+        summary="Get the OpenAPI document",
         responses={200: "application/json"},
     ),
     *_OF_THE_CONSOLE,

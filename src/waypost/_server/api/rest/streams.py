@@ -1,12 +1,11 @@
-"""The open streams: watches as server-sent events (WHATWG HTML, section 9.2).
+"""Serve watches as server-sent events (WHATWG HTML, section 9.2).
 
-A stream is written no faster than its reader reads: each write waits until the one before has left
-for the socket, and what changes meanwhile is coalesced by the registry's feed.  So a reader that
-does not read costs one piece of 64 KiB and what the kernel buffers; the kernel drops the
-connection when nothing of that is taken for a while (``server.UNREAD_MS``).
+Each write waits until the previous write has reached the socket, and the registry's feed coalesces
+the changes that occur in the meantime. A client that stops reading therefore costs one 64 KiB chunk
+plus the kernel's buffers, and the kernel drops its connection after ``server.UNREAD_MS``.
 
-Every event that completes a revision carries it as its ``id``: a reader that comes back with it (as
-``Last-Event-ID``, which browsers do by themselves) is told what it missed, and no more.
+The last event of each revision has that revision as its ``id``. A client that reconnects with the
+id in ``Last-Event-ID``, as browsers do automatically, receives only the changes that it missed.
 """
 
 import asyncio
@@ -32,16 +31,31 @@ log = logging.getLogger("waypost.api.http")
 
 STREAMS_MAX: Final = FEEDS_MAX
 BOOKMARK_S: Final = 10.0
-"""No reader of some services waits longer for a bookmark while others change."""
+"""The longest time without an event while only unwatched services change.
+
+The bookmark keeps the client's resume point recent and keeps proxies from closing the stream as
+idle.
+"""
 RECONNECT_MS: Final = 1000
+"""The reconnection delay that is sent to clients.
+
+It is shorter than the browser default of a few seconds, so watches resume soon after a restart.
+"""
 _RECORDS_AT_ONCE: Final = 200
+"""The number of snapshot records encoded per call, which keeps each step short enough not to block
+the event loop.
+"""
 _GOODBYE_S: Final = 0.2
+"""The timeout for sending the final chunk.
+
+It is short so that a client that is not reading cannot delay shutdown.
+"""
 
 _encode = msgspec.json.Encoder().encode
 
 
 class EventStreams:
-    """All open event streams, at most ``STREAMS_MAX``, and the signal that ends them."""
+    """State shared by all event streams: their count, the shutdown signal and an encoding cache."""
 
     def __init__(self) -> None:
         self.open = 0
@@ -49,23 +63,23 @@ class EventStreams:
         self._latest: tuple[list[Change], bytes] = ([], b"")
 
     def encoded(self, revision: Revision, changes: list[Change]) -> bytes:
-        """What changed, as events: encoded once for all streams that are told the same."""
+        """Encode changes as events, reusing the result across streams that send the same list."""
         if changes is not self._latest[0]:
             self._latest = (changes, b"".join(_changes(revision, changes)))
         return self._latest[1]
 
     def admit(self) -> None:
-        """Raise ``Overloaded`` unless one more may begin."""
+        """Raise ``Overloaded`` if the stream limit has been reached."""
         if self.open >= STREAMS_MAX:
             raise Overloaded(
-                f"{self.open} event streams are open, the most that one node serves: watch at "
-                "another node, or share one stream",
+                f"This node has reached its limit of {self.open} event streams. Use another node, "
+                "or watch several services on one stream.",
                 retry_after=5.0,
             )
 
 
 class EventStream:
-    """One stream: an ASGI response that has no end of its own."""
+    """An ASGI response that streams watch events indefinitely."""
 
     status_code: int = 200
 
@@ -76,19 +90,19 @@ class EventStream:
         first: FeedItem,
         services: Collection[str],
     ) -> None:
-        """Begin with ``first``; with ``services``, tell of these only."""
+        """Create a stream that starts with ``first``, filtered to ``services`` if not empty."""
         self._streams = streams
         self._items = items
         self._first = first
         self._services = services
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
-        """Send events until the reader leaves or the server stops."""
+        """Send events until the client disconnects or the server stops."""
         self._streams.open += 1
         try:
             await run_until_disconnect(self._write(send), receive, self._streams.closing.wait())
         except Exception as error:
-            log.error("an event stream ended by our own mistake", exc_info=error)
+            log.error("An event stream failed with an unexpected error.", exc_info=error)
         finally:
             self._streams.open -= 1
             await self._items.aclose()
@@ -100,7 +114,7 @@ class EventStream:
         headers = [
             (b"content-type", b"text/event-stream"),
             (b"cache-control", b"no-store"),
-            (b"x-accel-buffering", b"no"),  # or nginx keeps events to itself
+            (b"x-accel-buffering", b"no"),  # Disable response buffering in nginx.
         ]
         await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
         loop = asyncio.get_running_loop()
@@ -110,7 +124,7 @@ class EventStream:
         while True:
             for chunk in joined(self._events(item)):
                 await _send(send, chunk)
-                await asyncio.sleep(0)  # others have their turn between the pieces of a large one
+                await asyncio.sleep(0)  # Yield to the event loop between chunks.
                 sent_at = loop.time()
             if loop.time() - sent_at >= BOOKMARK_S and isinstance(item, Changes):
                 await _send(send, _bookmark(item.revision))
@@ -142,7 +156,10 @@ def _snapshot(revision: Revision, records: Iterator[Record]) -> Iterator[bytes]:
 
 
 def _changes(revision: Revision, changes: list[Change]) -> Iterator[bytes]:
-    """One event for each; only the last of a revision has an id, so none of it can be missed."""
+    """Yield one event per change.
+
+    Only the last event of a revision has an id, so a client never resumes within a revision.
+    """
     for position, change in enumerate(changes, 1):
         is_last = position == len(changes)
         view = instance_view(change.record)

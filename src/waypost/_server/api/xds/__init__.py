@@ -1,6 +1,6 @@
-"""The xDS door: proxyless gRPC clients and Envoy discover services here, by push.
+"""The xDS API, which pushes service discovery updates to Envoy and proxyless gRPC clients.
 
-Three parts that do not know each other's insides: records become resources (``names``,
-``endpoints``, ``resources``); the protocol of one stream, without any I/O (``stream``, ``sotw``,
-``delta``); and gRPC (``messages``, ``streams``, ``server``).
+The package has three layers. ``names``, ``endpoints`` and ``resources`` convert records to xDS
+resources. ``stream``, ``sotw`` and ``delta`` implement the stream protocols without I/O.
+``messages``, ``streams`` and ``server`` connect them to gRPC.
 """

@@ -1,13 +1,15 @@
-"""Incremental: one stream of the protocol that Envoy speaks when told ``DELTA_GRPC``.
+"""The incremental xDS protocol, which Envoy uses with ``DELTA_GRPC``.
 
-As ``sotw``, but a request says what is wanted from now on and what no more, and a response of any
-type says what changed and what is gone.  A client that comes back says which versions it has, and
-is told what differs.
+Unlike in ``sotw``, a request lists only the subscriptions to add and remove, and a response lists
+only the changed and removed resources. A reconnecting client sends the versions that it has and
+receives the differences.
 
-- What is asked for by name and can be no service is told as removed, so that nobody waits for it.
-- What is asked for again is told again, by name or by wildcard: the client may have lost it.
+- A requested name that is not a valid service name is reported as removed, so that the client does
+  not wait for it.
+- Resubscribing, by name or by wildcard, resends the resource, because the client may have discarded
+  it.
 
-Source: the xDS protocol, "Incremental xDS".
+See "Incremental xDS" in the xDS protocol specification.
 """
 
 import msgspec
@@ -23,9 +25,9 @@ from waypost._server.api.xds.stream import (
 )
 
 _GONE = ""
-"""The version of a resource that the client was told does not exist."""
+"""The version recorded for a resource that has been reported as removed."""
 _UNKNOWN = "unknown"
-"""The version of a resource that the client may have, and has to be sent in any case."""
+"""The version recorded for a resource that must be resent even if the client has it."""
 
 
 class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
@@ -33,20 +35,20 @@ class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
     subscribe: tuple[str, ...] = ()
     unsubscribe: tuple[str, ...] = ()
     initial: dict[str, str] = {}
-    """The versions of what it has from an earlier stream, by name."""
+    """The resource versions that the client kept from an earlier stream, keyed by name."""
     nonce: str = ""
     error: str | None = None
 
 
 _DeltaSubscription = Subscription[str]
-"""With the version of each resource that the client has."""
+"""A subscription that tracks the version of each resource that the client has."""
 
 
 class DeltaStream(XdsStream[_DeltaSubscription]):
     def receive(self, request: DeltaRequest) -> Nack | None:
-        """Take in a request; returns what it refuses."""
+        """Process a request, and return a ``Nack`` if it rejects the last response."""
         if request.kind not in IN_ORDER:
-            return None  # there are none of it, and there is no way to say so
+            return None  # xDS has no way to report an unsupported type.
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _DeltaSubscription(request.kind)
@@ -75,8 +77,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             subscription.wildcard = False
         subscription.drop(names)
         for name in names:
-            # Whether a wildcard still covers it is not for the client to guess: it is told again,
-            # or that it is gone.
+            # The client cannot determine whether the wildcard still covers the resource, so resend
+            # it or report it as removed.
             if subscription.covers(name) and name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
                 subscription.dirty[name] = None

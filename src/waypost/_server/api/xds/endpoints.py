@@ -1,15 +1,15 @@
-"""The instances of a service as xDS tells them: endpoints in localities, with weights.
+"""Convert the instances of a service to weighted xDS endpoints and localities.
 
-Envoy balances by the weights of endpoints.  gRPC's round robin does not know those, only the
-weights of localities.  So the instances of a zone that weigh the same are one locality, whose
-weight is their sum: picks by locality, then in turn, are picks by weight, in both.  The commonest
-weight of a zone keeps the zone's own name (without a sub-zone), so that zones with one weight,
-which are nearly all, look as everybody expects.
+Envoy balances by endpoint weight, but gRPC's round robin only honors locality weights. Instances
+with the same zone and weight therefore form one locality, whose weight is the sum of theirs.
+Picking a locality by weight and then an endpoint in turn gives the right distribution in both
+clients. The most common weight in a zone gets no sub-zone, so a zone with uniform weights appears
+as a single plain locality.
 
-What is always true, because a client refuses a whole response otherwise, or skips the locality:
-addresses are numeric and none comes twice; every weight is at least 1; their sum fits 32 bits.
+Addresses are always numeric and unique, every weight is at least 1, and the sum of the weights fits
+in 32 bits. Otherwise, clients would reject the response or skip the locality.
 
-Source: gRFC A27 (xDS-based global load balancing), Envoy's ``endpoint_components.proto``.
+See gRFC A27 (xDS-based global load balancing) and Envoy's ``endpoint_components.proto``.
 """
 
 import ipaddress
@@ -26,11 +26,13 @@ HEALTHY: Final = 1
 UNHEALTHY: Final = 2
 DRAINING: Final = 3
 _WEIGHTS_SUM_MAX: Final = 2**32 - 1
+"""The largest total weight that clients accept, which is the maximum of a uint32."""
 _FRACTION: Final = 1000
+"""The factor that converts fractional weights to integers, preserving three decimal places."""
 
 
 class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
-    """One address, and whether it is to be used."""
+    """An instance's address, with its weight, xDS health status and location."""
 
     host: str
     port: int
@@ -41,18 +43,18 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
-    """The endpoints of a zone that have the same weight."""
+    """A group of endpoints that have the same site, zone and weight."""
 
     zone: str
     sub_zone: str
     weight: int
     endpoints: tuple[XdsEndpoint, ...]
     site: str = ""
-    """Its region; empty for this site."""
+    """The site, which is sent as the xDS region. It is empty for the local site."""
 
 
 def localities_of(records: Collection[Record]) -> list[Locality]:
-    """Arrange the instances of a service; the order depends on nothing but the records."""
+    """Group the instances of a service into localities, in a deterministic order."""
     endpoints = endpoints_of(records)
     groups: dict[tuple[str, str, int], list[XdsEndpoint]] = {}
     for endpoint in endpoints:
@@ -62,7 +64,7 @@ def localities_of(records: Collection[Record]) -> list[Locality]:
         Locality(
             zone,
             "" if bare[zone] == weight else f"weight-{weight}",
-            # Without a healthy endpoint nothing is picked there, but 0 would hide it altogether.
+            # Use at least 1, because clients would ignore a locality with weight 0.
             sum(e.weight for e in members if e.health == HEALTHY) or 1,
             tuple(members),
             site,
@@ -72,7 +74,10 @@ def localities_of(records: Collection[Record]) -> list[Locality]:
 
 
 def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
-    """Tell every instance that can be told, in the order of their ids, each address once."""
+    """Return one endpoint per address, ordered by instance id.
+
+    Instances that are still starting or have a host name instead of an IP address are omitted.
+    """
     used = {record.instance.id for record in resolvable(records)}
     by_address: dict[tuple[str, int], tuple[int, Record]] = {}
     for record in sorted(records, key=_id):
@@ -82,7 +87,7 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
             continue
         address = (host, record.instance.port)
         other = by_address.get(address)
-        # One that came back under another id: the healthy one counts, else the newer one.
+        # If two instances share an address, prefer the healthier and then the newer instance.
         if other is None or (-health, record.revision) > (-other[0], other[1].revision):
             by_address[address] = (health, record)
     weights = _weights([record.instance.weight for _, record in by_address.values()])
@@ -96,7 +101,7 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
 
 @lru_cache(32_768)
 def numeric(host: str) -> str:
-    """Tell the address in its one usual form; empty if it is a name, which xDS cannot carry."""
+    """Return an IP address in canonical form, or "" for a host name, which xDS cannot use."""
     try:
         return str(ipaddress.ip_address(host)) if "%" not in host else ""
     except ValueError:
@@ -104,7 +109,7 @@ def numeric(host: str) -> str:
 
 
 def _unused(record: Record) -> int:
-    """Tell how to say that an instance gets no new work; 0 to leave it out."""
+    """Return the xDS health status for an instance that gets no traffic, or 0 to omit it."""
     if record.health == "starting":
         return 0
     if record.health == "draining" or record.instance.weight == 0:
@@ -113,13 +118,13 @@ def _unused(record: Record) -> int:
 
 
 def _weights(declared: list[float | None]) -> list[int]:
-    """Make whole numbers of the weights; the unknown count as the mean of the known."""
+    """Scale weights to positive integers, using the mean for unknown weights."""
     known = [weight for weight in declared if weight]
     mean = sum(known) / len(known) if known else 1.0
     weights = [mean if weight is None else weight for weight in declared]
     factor = 1.0 if all(float(weight).is_integer() for weight in weights) else _FRACTION
     total = sum(weights) * factor
-    room = _WEIGHTS_SUM_MAX - len(weights)  # each may be rounded up, by less than one
+    room = _WEIGHTS_SUM_MAX - len(weights)  # Leave room to round each weight up.
     if total > room:
         factor *= room / total
     return [max(1, round(weight * factor)) for weight in weights]

@@ -1,9 +1,9 @@
-"""Requests out of bytes, and responses into bytes.
+"""Decode xDS requests and encode xDS responses.
 
-A response is put together of resources that are encoded already: one that goes to a thousand
-streams is encoded once and copied a thousand times.
+Responses are assembled from pre-encoded resources, so a resource is encoded only once however many
+streams receive it.
 
-Source: Envoy's ``discovery.proto``, for the numbers of the fields.
+The field numbers come from Envoy's ``discovery.proto``.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError
 
 
 def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
-    """Read a request, and who says it (only the first of a stream has to tell)."""
+    """Decode a request and the client's name, which may be empty after the first request."""
     message = _parsed(_discovery.DiscoveryRequest, data)
     request = SotwRequest(
         kind=message.type_url,
@@ -35,7 +35,7 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
 
 
 def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
-    """Read a request, and who says it (only the first of a stream has to tell)."""
+    """Decode a request and the client's name, which may be empty after the first request."""
     message = _parsed(_discovery.DeltaDiscoveryRequest, data)
     request = DeltaRequest(
         kind=message.type_url,
@@ -75,7 +75,9 @@ def _parsed(kind: Any, data: bytes) -> Any:
     try:
         return kind.FromString(data)
     except _DecodeError:
-        raise Invalid(f"{len(data)} bytes are not a {kind.DESCRIPTOR.name}") from None
+        raise Invalid(
+            f"The request ({len(data)} bytes) is not a valid {kind.DESCRIPTOR.name}."
+        ) from None
 
 
 def _error(message: Any) -> str | None:

@@ -1,9 +1,10 @@
-"""The names: which service a resource's name means, and what a service's resources are named.
+"""Map between xDS resource names and service names.
 
-A gRPC client asks for the text of its target: ``xds:///orders`` for ``orders``, and
-``xds:///orders:8080`` for ``orders:8080``, where the port is no more than what the client will say
-as its authority.  A namespace comes behind a dot, or as everywhere else in front of a slash.  What
-a name has beside letters, digits and ``-._~/`` is written as in a URL: ``%3A`` for a colon.
+A gRPC client requests the name in its target, so ``xds:///orders`` requests ``orders`` and
+``xds:///orders:8080`` requests ``orders:8080``. The port only affects the client's authority header
+and is ignored here. A namespace can be written as ``orders.team-a`` or ``team-a/orders``.
+Characters other than letters, digits and ``-._~/`` are percent-encoded, such as ``%3A`` for a
+colon.
 """
 
 from urllib.parse import quote, unquote
@@ -13,9 +14,9 @@ from waypost.model import ServiceName, dotted_name, validate_service
 
 
 def service_of(name: str) -> ServiceName:
-    """Tell which service a resource's name means; empty if it cannot mean any."""
+    """Return the service that a resource name refers to, or "" if the name is invalid."""
     bare, _, port = name.partition(":")
-    if (port and not port.isdecimal()) or bare == "*":  # which stands for all
+    if (port and not port.isdecimal()) or bare == "*":  # "*" is the wildcard.
         return ""
     try:
         return validate_service(unquote(bare))
@@ -24,5 +25,5 @@ def service_of(name: str) -> ServiceName:
 
 
 def name_of(service: ServiceName) -> str:
-    """Name the resources of a service: what a wildcard lists, and what resources refer to."""
+    """Return a service's canonical resource name, as used in wildcard results and references."""
     return quote(dotted_name(service), safe="/")

@@ -1,16 +1,17 @@
-"""The resources of a service, encoded: listener, routes, cluster and endpoints.
+"""Encode and cache the listener, route, cluster and endpoint resources of a service.
 
-A listener, its routes and its cluster follow from the name alone; only the endpoints follow from
-the records.  A resource is encoded once, for all streams, and kept until its service changes; its
-version is a digest of its content, the same on every node.
+The listener, routes and cluster depend only on the service name, and the endpoints depend on the
+instances. Each resource is encoded once for all streams and cached until its service changes. Its
+version is a hash of its content, so it is the same on every node.
 
-Each is what both gRPC and Envoy take.  What looks superfluous was found necessary: without the
-router filter gRPC refuses the listener; without a locality's weight it skips the locality.
+The resources work with both gRPC and Envoy. Some fields look redundant but are required. For
+example, gRPC rejects a listener without the router filter and skips a locality without a weight.
 
-Make before break: a cluster and its endpoints are told before the listener and the routes that lead
-to it.
+Updates follow the "make before break" order, so clusters and endpoints are sent before the
+listeners and routes that refer to them.
 
-Source: gRFC A27, A28 and A42; Envoy's v3 API; xDS protocol, "Eventual consistency considerations".
+See gRFC A27, A28 and A42, Envoy's v3 API, and "Eventual consistency considerations" in the xDS
+protocol specification.
 """
 
 import hashlib
@@ -29,7 +30,7 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 
 Kind = str
-"""The URL of a type."""
+"""The type URL of a resource type."""
 
 _PREFIX: Final = "type.googleapis.com/"
 LDS: Final[Kind] = _PREFIX + "envoy.config.listener.v3.Listener"
@@ -38,12 +39,18 @@ CDS: Final[Kind] = _PREFIX + "envoy.config.cluster.v3.Cluster"
 EDS: Final[Kind] = _PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 IN_ORDER: Final = (CDS, EDS, LDS, RDS)
-"""As they are told."""
+"""The resource types in the order in which updates are sent."""
 FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
-"""In the state of the world, a resource that a response leaves out is deleted; of the other two
-types, a response holds what changed, and nothing can be deleted."""
+"""The types for which a state-of-the-world response lists all resources, so that omitting a
+resource deletes it. Responses of the other types contain only changes and cannot delete resources.
+"""
 CONNECT_TIMEOUT_S: Final = 5
+"""The timeout for connecting to an instance. It matches Envoy's default."""
 _ENDPOINT_CACHE_MAX: Final = 32_768
+"""The number of encoded endpoints to cache.
+
+It is sized for a large catalog, so that a change to one instance does not re-encode the others.
+"""
 _HTTP: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _AS_SPOKEN_TO: Final[dict[str, Any]] = {
     "use_downstream_protocol_config": {"http_protocol_options": {}, "http2_protocol_options": {}}
@@ -51,28 +58,34 @@ _AS_SPOKEN_TO: Final[dict[str, Any]] = {
 _BY_ADS: Final[dict[str, Any]] = {"ads": {}, "resource_api_version": "V3"}
 log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 64
-"""A client may add any port to the name of a service; so many of these names are cached."""
+"""The maximum number of cached resources per service.
+
+Clients can append any port to a service name, so the number of names is otherwise unbounded.
+"""
 _WARNED_MAX: Final = 1_000
+"""The maximum number of services for which the host name warning is logged, which bounds the log
+output and the memory used to track it.
+"""
 
 
 def short(kind: Kind) -> str:
-    """Name a type as people do."""
+    """Return the short name of a resource type, such as "Cluster"."""
     return kind.rpartition(".")[2]
 
 
 class Resource(msgspec.Struct, frozen=True, gc=False):
-    """One resource, as it goes into a response."""
+    """An encoded resource, ready to be included in a response."""
 
     name: str
     version: str
     body: bytes
-    """A ``google.protobuf.Any``."""
+    """The resource as a serialized ``google.protobuf.Any``."""
 
 
 def encode_resource(
     kind: Kind, name: str, service: ServiceName, records: Collection[Record]
 ) -> Resource:
-    """Make the resource that a client knows as ``name``."""
+    """Encode a service's resource of the given type, under the name that the client requested."""
     value = _ENCODERS[kind](name, service, records)
     body = protobuf.message(1, kind.encode()) + protobuf.message(2, value)
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
@@ -80,7 +93,7 @@ def encode_resource(
 
 
 def _message(module: str, name: str) -> Any:
-    """Find a generated class; they have no types that a checker could know."""
+    """Import a generated protobuf class dynamically, because it has no type stubs."""
     return getattr(import_module(module), name)
 
 
@@ -138,10 +151,10 @@ def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
         eds_cluster_config={"eds_config": _BY_ADS, "service_name": name_of(service)},
         lb_policy="ROUND_ROBIN",
         connect_timeout={"seconds": CONNECT_TIMEOUT_S},
-        # Envoy would send to the unhealthy when few are left; here the registry has decided that
-        # already: it holds back mass evictions, and offers a last resort itself.
+        # Disable Envoy's panic mode, which sends traffic to unhealthy instances when few are
+        # healthy. The registry already limits mass evictions and has its own fallback.
         common_lb_config={"healthy_panic_threshold": {"value": 0}},
-        # To an instance, Envoy speaks what it was spoken to: HTTP/2, so gRPC too, or HTTP/1.
+        # Make Envoy use the downstream protocol (HTTP/1 or HTTP/2, including gRPC) upstream.
         typed_extension_protocol_options={_HTTP: _packed(_HttpOptions(**_AS_SPOKEN_TO))},
     )
     return _encoded(cluster)
@@ -153,7 +166,7 @@ def _assignment(name: str, _: ServiceName, records: Collection[Record]) -> bytes
 
 
 def _locality(locality: Locality) -> bytes:
-    """One of the ``endpoints`` of an assignment."""
+    """Encode one entry of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
     message = _Locality(
         locality={"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone},
         load_balancing_weight={"value": locality.weight},
@@ -164,7 +177,7 @@ def _locality(locality: Locality) -> bytes:
 
 @lru_cache(_ENDPOINT_CACHE_MAX)
 def _endpoint(endpoint: XdsEndpoint) -> bytes:
-    """One of the ``lb_endpoints`` of a locality."""
+    """Encode one entry of a locality's ``lb_endpoints`` field."""
     address = {"address": endpoint.host, "port_value": endpoint.port}
     message = _Endpoint(
         endpoint={"address": {"socket_address": address}},
@@ -178,7 +191,7 @@ _ENCODERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignmen
 
 
 class ResourceCache:
-    """The encoded resources of one node."""
+    """A node's cache of encoded resources, shared by all streams."""
 
     def __init__(self, catalog: Callable[[], CatalogReader]) -> None:
         self._catalog = catalog
@@ -186,18 +199,18 @@ class ResourceCache:
         self._warned: set[ServiceName] = set()
 
     def find(self, kind: Kind, name: str) -> Resource | None:
-        """Find a resource by the name that a client has for it; None if it can be no service.
+        """Return the resource with this name, or None if the name is not a valid service name.
 
-        A service of which there is no instance is one without endpoints, and its listener, routes
-        and cluster are there.  So a call to it fails at once, where gRPC would wait 15 s for a
-        listener; and it works once there is an instance, where grpc-js 1.14 would not see a
-        listener that comes back as it was.
+        A service without instances still has a listener, routes and a cluster, but no endpoints.
+        Calls to it then fail immediately, instead of gRPC waiting 15 s for a listener. This also
+        avoids a problem in grpc-js 1.14, which ignores a listener that is deleted and later
+        restored unchanged.
         """
         service = service_of(name)
         if not service:
             return None
         records = self._catalog().service(service)
-        if records is None:  # not cached: there is no limit to unknown names
+        if records is None:  # Don't cache these, because unknown names are unbounded.
             return encode_resource(kind, name, service, ())
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, name))
@@ -210,14 +223,14 @@ class ResourceCache:
         return found
 
     def lists(self, name: str) -> bool:
-        """Whether a wildcard stands for this one too: it names a service that has an instance."""
+        """Return True if the name is the canonical name of a service that has instances."""
         service = service_of(name)
         catalog = self._catalog()
         is_known = name == name_of(service) and catalog.service(service) is not None
-        return is_known and service in catalog.granted_as(service)  # and not 'orders.b'
+        return is_known and service in catalog.granted_as(service)  # Excludes 'orders.SITE' names.
 
     def names(self) -> list[str]:
-        """List the names of all services, as a wildcard asks for them."""
+        """Return the resource names of all services, for wildcard subscriptions."""
         return [name_of(service) for service in self._catalog().service_names()]
 
     def forget(self, services: Iterable[ServiceName]) -> None:
@@ -225,30 +238,30 @@ class ResourceCache:
             self._cache.pop(service, None)
 
     def forget_all(self) -> None:
-        """Drop everything: it changed, or there are no more streams."""
+        """Clear the cache."""
         self._cache.clear()
 
     def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
-        """The same resources, without the services that a catalog hides."""
+        """Return a view of this cache that omits the services hidden by ``catalog``."""
         return FilteredResources(self, catalog)
 
     def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
-        """Say once that xDS leaves out instances, and what to do about it."""
+        """Log a warning, once per service, if instances are omitted for having a host name."""
         named = [host for host in hosts if not numeric(host)]
         if named and service not in self._warned and len(self._warned) < _WARNED_MAX:
             self._warned.add(service)
             log.warning(
-                "%s: %d of %d instances have a host name, such as %r, and xDS carries only "
-                "addresses: they are left out there; register them by IP address",
+                "Service %s has %d of %d instances registered with a host name, such as %r. xDS "
+"omits them because it only supports IP addresses. Register them by IP address.",
                 service, len(named), len(hosts), named[0],
             )  # fmt: skip
 
 
 class FilteredResources:
-    """The resources that one caller may see.
+    """The resources that one principal may see.
 
-    A service that is hidden from him is one without endpoints, as if it had no instance: there is
-    no way to refuse a single resource, and his other calls go on.
+    A hidden service appears to have no endpoints. xDS cannot deny access to a single resource, and
+    failing the stream would break the client's calls to other services.
     """
 
     def __init__(self, whole: ResourceCache, catalog: Callable[[], CatalogReader]) -> None:
@@ -256,16 +269,16 @@ class FilteredResources:
         self._catalog = catalog
 
     def find(self, kind: Kind, name: str) -> Resource | None:
-        """Find one by the name that the client has for it."""
+        """Return the resource with this name, without endpoints if its service is hidden."""
         service = service_of(name)
         if service and not self._catalog().shows(service):
             return encode_resource(kind, name, service, ())
         return self._whole.find(kind, name)
 
     def lists(self, name: str) -> bool:
-        """Whether a wildcard stands for this one too."""
+        """Return True if a wildcard subscription includes this name."""
         return self._catalog().shows(service_of(name)) and self._whole.lists(name)
 
     def names(self) -> list[str]:
-        """List the names of all services that are shown."""
+        """Return the resource names of all visible services."""
         return [name_of(service) for service in self._catalog().service_names()]

@@ -1,7 +1,7 @@
-"""The server: listens for xDS, gRPC's aggregated discovery service, on the node's event loop.
+"""Serve the xDS Aggregated Discovery Service over gRPC on the node's event loop.
 
-``grpc.aio`` moves bytes in threads of its own, outside of Python, and hands what came to the loop
-through a socket; so it lives beside uvloop, and holds nobody up longer than one message takes.
+``grpc.aio`` does its I/O in native threads and wakes the event loop through a socket. It therefore
+works with uvloop, and only occupies the loop while a message is being processed.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavail
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 _OPTIONS: Final = (
-    ("grpc.so_reuseport", 0),  # a port that is taken is an error
+    ("grpc.so_reuseport", 0),  # Fail if the port is already in use.
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -47,14 +47,18 @@ _OPTIONS: Final = (
     ("grpc.server_handshake_timeout_ms", 10_000),
 )
 _FILES_SHARE: Final = 16
-"""Connections may take this fraction of the files that the process may open."""
+"""xDS connections may use 1/16 of the open-file limit. gRPC accepts them outside the node's own
+accounting, so they need a fixed share.
+"""
 _STOP_S: Final = 0.2
+"""The grace period for gRPC on shutdown. It is short because xDS streams never finish on their own.
+"""
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 class XdsServer:
-    """The xDS door of one node."""
+    """The xDS server of one node."""
 
     def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
         self._node = node
@@ -69,9 +73,9 @@ class XdsServer:
         registry.count_also(self.streams.metrics)
 
     async def start(self, port: int) -> tuple[str, int]:
-        """Listen; returns the host and the port that it got (a port of 0 asks for any).
+        """Start listening and return the bound host and port.
 
-        Raises ``OSError`` if the address is taken or is not one of this machine.
+        Raise ``OSError`` if the address is in use or does not belong to this machine.
         """
         return self._host, await self._serve(self._host, port, is_behind_front=False)
 
@@ -82,7 +86,7 @@ class XdsServer:
         clients: ClientCertificates,
         handshakes: HandshakeQueue,
     ) -> tuple[str, int]:
-        """Listen for TLS, on a port of its own; otherwise like ``start``."""
+        """Start listening for TLS on a separate port, and return the bound host and port."""
         inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
         context = partial(certificate.context, "h2", clients.request_certificate)
         self._front, self._certificates = (
@@ -94,7 +98,8 @@ class XdsServer:
             listen(self._host, port), handshakes, context, self._front.make_protocol
         )
         self._node.connection_tracker.ways_to_tls["xds"] = (
-            f"use port {self._listener.address[1]}, as 'waypost xds-bootstrap --tls DIR' does"
+            f"Use port {self._listener.address[1]}. Run 'waypost xds-bootstrap --tls DIR' to "
+            "generate the client configuration."
         )
         return self._host, self._listener.address[1]
 
@@ -117,12 +122,14 @@ class XdsServer:
         try:
             port = server.add_insecure_port(join_host_port(host, port))
         except RuntimeError as error:
-            raise OSError(errno.EADDRINUSE, f"xDS cannot listen on port {port}") from error
+            raise OSError(
+                errno.EADDRINUSE, f"The xDS server cannot listen on port {port}."
+            ) from error
         await server.start()
         return port
 
     async def stop(self) -> None:
-        """Take no more streams, and end those that are open: their clients go elsewhere."""
+        """Stop accepting streams and close the open streams, so that clients fail over."""
         if self._listener is not None:
             self._listener.close()
         await asyncio.gather(*(server.stop(_STOP_S) for server in self._servers))
@@ -130,13 +137,13 @@ class XdsServer:
             await self._front.close()
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """The mode or an identity has changed: end the streams that may no longer see the same."""
+        """Apply a mode or identity change, closing the streams whose access has changed."""
         self.mode = mode
         self.streams.wake_all()
 
     @contextlib.contextmanager
     def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Principal | None]:
-        """Tell whose a stream is, and count it while it lasts; raises the error that refuses it."""
+        """Authenticate a stream, yield its principal, and count it toward the stream limit."""
         sent = context.invocation_metadata() or ()
         metadata = {name: value for name, value in sent if isinstance(value, str)}
         with contextlib.ExitStack() as at_end:
@@ -151,7 +158,7 @@ class XdsServer:
             elif self._front is not None and context.peer() in self._front.clients:
                 client_info, shown = self._front.clients[context.peer()]
             else:
-                raise Denied("this port is internal: use the one for xDS by TLS")
+                raise Denied("This port is internal. Connect to the xDS TLS port instead.")
             client_info.is_relayed = not sender_of(client_info.address, metadata)
             token_hashes = self._certificates.token_hashes_of(shown) if shown else []
             try:
@@ -165,33 +172,33 @@ class XdsServer:
                 yield None if self.mode == "open" else principal
 
     def filtered_for(self, principal: Principal | None) -> Source:
-        """The resources that somebody may see."""
+        """Return the resources that a principal may see."""
         if principal is None:
             return self.streams.cache
         seen = self._registry.view(principal).across_sites()
         if seen.catalog.shows(""):
-            return self.streams.cache  # nothing is told of checks here
+            return self.streams.cache  # xDS exposes no check data to filter.
         return self.streams.cache.filtered_by(lambda: seen.catalog)
 
     @property
     def version(self) -> str:
-        """The version of what is sent now."""
+        """The version for new responses, which consists of the cluster id and the revision."""
         return f"{self._node.cluster}.{self._node.revision}"
 
     async def make_fresh(self, version: str) -> None:
-        """Wait until this node knows what the client has heard from another, or raise."""
+        """Wait until this node has reached the version that the client last received."""
         cluster, _, revision = version.rpartition(".")
-        # A node without others is never behind; if it knows less, it started anew.
+        # A single node cannot lag behind. A lower revision there means that it lost its state.
         if cluster == self._node.cluster and revision.isdecimal() and self._node.native_addresses:
             await self._registry.unfiltered.make_fresh(Resolve("", min_revision=int(revision)))
 
     async def make_certain(self) -> None:
-        """Wait until this node knows what any other has told, or raise."""
+        """Wait until this node has applied every committed write, using a read barrier."""
         await self._registry.unfiltered.make_fresh(Resolve("", consistency="linearizable"))
 
 
 class _StreamHandler:
-    """One stream and its two directions."""
+    """Reads the requests and writes the responses of one xDS stream."""
 
     def __init__(
         self,
@@ -208,11 +215,11 @@ class _StreamHandler:
         self._due = asyncio.Event()
 
     def wake(self) -> None:
-        """There may be something to send."""
+        """Wake the writer to check for pending responses."""
         self._due.set()
 
     async def run(self, is_behind_front: bool) -> None:
-        """Talk until the client leaves or the server stops."""
+        """Serve the stream until the client disconnects or the server stops."""
         status: tuple[grpc.StatusCode, str] | None = None
         streams = self._server.streams
         try:
@@ -234,7 +241,7 @@ class _StreamHandler:
         while True:
             data = cast("object", await self._context.read())
             if not isinstance(data, bytes):
-                return  # the client has nothing more to say
+                return  # The client closed its side of the stream.
             await self._receive(data)
             self._due.set()
 
@@ -247,7 +254,7 @@ class _StreamHandler:
             refusal = stream.receive(request)
         else:
             delta, client = decode_delta(data)
-            if delta.initial:  # what it has may be newer than what this node would tell it
+            if delta.initial:  # The client's resources may be newer than this node's data.
                 await self._server.make_certain()
             refusal = stream.receive(delta)
         self._client = self._client or client
@@ -265,16 +272,18 @@ class _StreamHandler:
             await self._due.wait()
 
     def _check_principal(self) -> None:
-        """Raise an error if the client may no longer see what it was told, or not only that."""
+        """Raise an error if the client's access has changed since the stream was opened."""
         principal = self._principal
         if principal is None:
             if self._server.mode == "enforced":
-                raise Unavailable("this registry asks for a token now: connect again, with one")
+                raise Unavailable(
+                    "This registry now requires authentication. Reconnect with a token."
+                )
             return
         before = principal.identity.grants
         principal.refresh()
         if principal.identity.grants != before:
-            raise Unavailable("what this client may see has changed: connect again")
+            raise Unavailable("The grants of this client have changed. Reconnect to continue.")
 
 
 def _status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:

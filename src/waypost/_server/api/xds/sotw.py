@@ -1,17 +1,17 @@
-"""The state of the world: one stream of the protocol that gRPC speaks, and Envoy may.
+"""The state-of-the-world (SotW) xDS protocol, which gRPC uses and Envoy supports.
 
-Requests come in by ``receive``, changes by ``touch``; ``take`` yields what to send next.  So a
-client that is slow to read or to answer is told the latest state when it comes back, and costs no
-more than the names that changed meanwhile.
+``receive`` processes requests, ``touch`` marks changed services, and ``take`` returns the next
+response. A slow client receives only the latest state when it catches up, and costs only the set of
+changed names in the meantime.
 
-- Every request says all names that the client wants now, whatever response it answers: these
-  always count.  Whether it takes or refuses a response is read only from the answer to the latest.
-- A taken response is not answered.  What the client has is not told again, unless it asks as if it
-  had nothing: without a nonce, after it answered one, or for what it wants already.
-- A response with listeners or clusters holds all of them, and what it leaves out is deleted; one
-  with routes or endpoints holds those that changed.
+- Every request lists the client's full subscription, which is applied regardless of the nonce. An
+  ACK or NACK only counts if its nonce matches the latest response.
+- An ACK triggers no response. Resources are only resent if the client starts over by sending a
+  request without a nonce, either after it has used a nonce or with an unchanged subscription.
+- A listener or cluster response contains all subscribed resources, and omitted resources are
+  deleted. A route or endpoint response contains only the changed resources.
 
-Source: the xDS protocol, "State of the World".
+See "State of the World" in the xDS protocol specification.
 """
 
 import msgspec
@@ -32,27 +32,29 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
     names: tuple[str, ...]
     nonce: str = ""
     version: str = ""
-    """Of the latest response that it took, maybe on an earlier stream and from another node."""
+    """The version of the last response that the client accepted, possibly from another stream or
+    node.
+    """
     error: str | None = None
 
 
 class _SotwSubscription(Subscription[Resource]):
-    """A subscription, with the resources that the client has."""
+    """A subscription that tracks the resources that the client has."""
 
     __slots__ = ("has_named", "has_responded")
 
     def __init__(self, kind: Kind) -> None:
         super().__init__(kind)
         self.has_named = False
-        """No names mean all to one who never gave any; to another, they mean none."""
+        """True if the client has ever listed a name. Until then, an empty list is a wildcard."""
         self.has_responded = False
 
 
 class SotwStream(XdsStream[_SotwSubscription]):
     def receive(self, request: SotwRequest) -> Nack | None:
-        """Take in a request; returns what it refuses."""
+        """Process a request, and return a ``Nack`` if it rejects the last response."""
         if request.kind not in IN_ORDER:
-            return None  # there are none of it, and there is no way to say so
+            return None  # xDS has no way to report an unsupported type.
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _SotwSubscription(request.kind)
@@ -68,7 +70,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
         return refusal
 
     def _begin_again(self, subscription: _SotwSubscription) -> None:
-        """Tell everything anew."""
+        """Reset the subscription so that all of its resources are sent again."""
         subscription.outstanding = None
         subscription.sent.clear()
         subscription.touch_all(self._source)
@@ -85,11 +87,11 @@ class SotwStream(XdsStream[_SotwSubscription]):
         wanted = dict.fromkeys(name for name in names if name != WILDCARD)
         dropped = [name for name in subscription.names if name not in wanted]
         subscription.drop(dropped)
-        if subscription.wildcard:  # which may list them too, or not
+        if subscription.wildcard:  # The wildcard may still cover the dropped names.
             subscription.dirty.update(dict.fromkeys(dropped))
         subscription.add([name for name in wanted if name not in subscription.names])
         for name in [name for name in subscription.sent if not subscription.covers(name)]:
-            del subscription.sent[name]  # the client forgets it by itself
+            del subscription.sent[name]  # The client drops it without being notified.
 
     def _compose(self, kind: Kind) -> Response | None:
         subscription = self._subscriptions.get(kind)

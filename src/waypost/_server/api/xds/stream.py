@@ -1,7 +1,7 @@
-"""What a stream's client wants of each type of resources, and what of that may have to be told.
+"""Track the subscriptions and pending updates of one xDS stream.
 
-Knows no I/O and no encoding.  ``sotw`` and ``delta``, the two protocols of a stream, say how
-requests are read, and what a response holds.
+This module does no I/O or encoding. ``sotw`` and ``delta`` define how the two protocol variants
+interpret requests and build responses.
 """
 
 from abc import ABC, abstractmethod
@@ -19,28 +19,35 @@ _Sent = TypeVar("_Sent")
 
 WILDCARD: Final = "*"
 NAMES_MAX: Final = 50_000
+"""The maximum number of names per subscription, which bounds the memory that one client can use.
+
+Clients that need more can use a wildcard.
+"""
 RESPONSE_BYTES_MAX: Final = 65_536
-"""Larger responses are split where the protocol allows it: gRPC takes 4 MB at most."""
+"""The size above which responses are split, if the protocol allows it.
+
+It is far below gRPC's default message limit of 4 MB.
+"""
 
 
 class Source(Protocol):
-    """Where the resources are."""
+    """The interface through which a stream looks up resources."""
 
     def find(self, kind: Kind, name: str) -> Resource | None:
-        """Find one by the name that the client has for it."""
+        """Return the resource with this name, or None if the name is invalid."""
         ...
 
     def lists(self, name: str) -> bool:
-        """Whether a wildcard stands for this one too."""
+        """Return True if a wildcard subscription includes this name."""
         ...
 
     def names(self) -> list[str]:
-        """List all names that a wildcard stands for."""
+        """Return all names that a wildcard subscription includes."""
         ...
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):
-    """What is to be sent."""
+    """A discovery response, before encoding."""
 
     kind: Kind
     nonce: str
@@ -49,19 +56,19 @@ class Response(msgspec.Struct, frozen=True, gc=False):
 
 
 class Nack(msgspec.Struct, frozen=True, gc=False):
-    """A client rejected a response, and goes on with what it had."""
+    """A client's rejection of a response. The client keeps its previous resources."""
 
     kind: Kind
     names: list[str]
-    """The resources of the response; only one of them may be bad."""
+    """The names of all resources in the rejected response, some of which may be valid."""
     why: str
 
 
 class Subscription(Generic[_Sent]):
-    """One type on one stream.
+    """A stream's subscription to one resource type.
 
-    Invariant: at most one response is outstanding, that is, neither taken nor refused; whatever
-    changes meanwhile is told by the next one, once.
+    At most one response is outstanding, meaning that it awaits an ACK or NACK. Changes that occur
+    in the meantime are coalesced into the next response.
     """
 
     __slots__ = ("_by_service", "dirty", "kind", "names", "outstanding", "owes", "sent", "wildcard")
@@ -71,16 +78,16 @@ class Subscription(Generic[_Sent]):
         self.names: dict[str, ServiceName] = {}
         self.wildcard = False
         self.sent: dict[str, _Sent] = {}
-        """What the client has been told, by name."""
+        """The resources or versions that were sent to the client, keyed by name."""
         self.dirty: dict[str, None] = {}
-        """Names whose resource may differ from what the client has been told."""
+        """The names of the resources that may have changed since they were last sent."""
         self.owes = False
-        """The client asked for something, and waits for an answer even if it is empty."""
+        """True if the client expects a response, even if the response is empty."""
         self.outstanding: Response | None = None
         self._by_service: dict[ServiceName, list[str]] = {}
 
     def add(self, names: Iterable[str]) -> None:
-        """The client wants these too."""
+        """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
         for name in names:
             if name not in self.names:
                 service = service_of(name)
@@ -89,12 +96,12 @@ class Subscription(Generic[_Sent]):
             self.dirty[name] = None
         if len(self.names) > NAMES_MAX:
             raise Overloaded(
-                f"{len(self.names)} resources are asked for on one stream, at most {NAMES_MAX}: "
-                "ask for what is used, or for all with a wildcard"
+                f"The stream subscribes to {len(self.names)} resources, but the limit is "
+                f"{NAMES_MAX}. Subscribe to fewer resources, or use a wildcard."
             )
 
     def drop(self, names: Iterable[str]) -> None:
-        """The client wants these no more, by name."""
+        """Unsubscribe from the given names."""
         for name in names:
             service = self.names.pop(name, None)
             if service is not None:
@@ -104,20 +111,20 @@ class Subscription(Generic[_Sent]):
                     del self._by_service[service]
 
     def begin_wildcard(self, source: Source) -> None:
-        """The client wants everything."""
+        """Start a wildcard subscription."""
         self.wildcard = True
         self.owes = True
-        if self.kind == CDS:  # of the others, everything is nothing: our listeners are gRPC's
+        if self.kind == CDS:  # Only clusters are listed. The listeners only work for gRPC.
             self.dirty.update(dict.fromkeys(source.names()))
 
     def covers(self, name: str) -> bool:
-        """Whether the client wants it, by name or by wildcard."""
+        """Return True if the client subscribes to the name, directly or by wildcard."""
         return name in self.names or (
             self.wildcard and self.kind == CDS and name == name_of(service_of(name))
         )
 
     def touch(self, services: Collection[ServiceName]) -> bool:
-        """These services changed; returns whether any of it is wanted."""
+        """Mark the resources of changed services as dirty. Return True if any became dirty."""
         before = len(self.dirty)
         for service in services:
             for name in self._by_service.get(service, ()):
@@ -133,13 +140,13 @@ class Subscription(Generic[_Sent]):
             self.dirty.update(dict.fromkeys(source.names()))
 
     def find(self, source: Source, name: str) -> Resource | None:
-        """Find a resource if the client wants it; by a wildcard, it wants those that are listed."""
+        """Return a resource if the client subscribes to it, directly or by wildcard."""
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None
 
     def settle(self, nonce: str, error: str | None) -> Nack | None:
-        """The client answers a response; answers to older ones are ignored."""
+        """Process an ACK or NACK for the outstanding response, ignoring stale nonces."""
         sent = self.outstanding
         if sent is None or not nonce or nonce != sent.nonce:
             return None
@@ -159,7 +166,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         self._nonce = 0
 
     def touch(self, services: Collection[ServiceName]) -> bool:
-        """These services changed; returns whether any of it concerns this stream."""
+        """Mark changed services as dirty. Return True if this stream is affected."""
         touched = [subscription.touch(services) for subscription in self._subscriptions.values()]
         return any(touched)
 
@@ -168,7 +175,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             subscription.touch_all(self._source)
 
     def take(self) -> Response | None:
-        """What to send now; None until something comes in."""
+        """Return the next response to send, or None if there is nothing to send."""
         for kind in IN_ORDER:
             response = self._compose(kind)
             if response is not None:
@@ -177,4 +184,4 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     @abstractmethod
     def _compose(self, kind: Kind) -> Response | None:
-        """What to send of one type now, if anything."""
+        """Build the next response for one resource type, or return None if none is due."""

@@ -1,10 +1,10 @@
-"""The open streams: one watch of the registry, and the clients whom its changes concern.
+"""Fan out the changes from one registry watch to all open xDS streams.
 
-What changes within a moment is told in one round.  A round wakes a few streams at a time, with the
-rest of the node's work in between, and is followed by a rest as long as itself: pushing to a
-thousand clients delays nobody else's answer by more than a few of them take.
+Changes are delivered in rounds. A round wakes a few streams per event loop iteration, and is
+followed by a pause at least as long as the round itself. Pushing to thousands of clients therefore
+adds little latency to other requests.
 
-Invariant: while a stream is open, every change reaches ``touch`` of all open streams.
+Every change is passed to the ``touch`` method of every open stream.
 """
 
 import asyncio
@@ -28,28 +28,39 @@ from waypost.model import ServiceName
 log = logging.getLogger("waypost.api.xds")
 
 STREAMS_MAX: Final = 4_096
+"""The maximum number of open streams.
+
+Every round visits all streams, so the limit bounds the work per round.
+"""
 ROUND_S: Final = 0.01
-"""The least rest between two rounds."""
+"""The minimum pause between rounds. It coalesces bursts of changes without adding noticeable delay.
+"""
 WOKEN_AT_ONCE: Final = 8
+"""The number of streams woken per event loop iteration.
+
+It is small so that other requests wait for only a few pushes.
+"""
 _REFUSALS_MAX: Final = 256
+"""The maximum number of distinct NACKs to log, so that a client cannot flood the log."""
 _NAMES_SHOWN: Final = 5
+"""The number of resource names listed in a NACK warning, which keeps the log line short."""
 
 
 class OpenStream(Protocol):
-    """An open stream."""
+    """The interface that ``XdsStreams`` uses to notify an open stream."""
 
     @property
     def stream(self) -> SotwStream | DeltaStream:
-        """Its side of the protocol."""
+        """The stream's protocol state."""
         ...
 
     def wake(self) -> None:
-        """There may be something to send."""
+        """Wake the stream to check for pending responses."""
         ...
 
 
 class XdsStreams:
-    """All streams of one node; the reader of its watch."""
+    """The open xDS streams of one node, which share a single watch on the registry."""
 
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
@@ -69,16 +80,16 @@ class XdsStreams:
     # Streams
 
     def begin(self, listener: OpenStream) -> None:
-        """Let a stream listen, or raise why not now."""
+        """Register a stream. Raise ``Unavailable`` or ``Overloaded`` if it cannot be served."""
         self._reads.admit("watch")
         if self._reads.age_ms == AGE_UNKNOWN_MS:
             raise Unavailable(
-                "this node has not heard from a leader yet, and would say that services are gone "
-                "which are not: ask another node"
+                "This node has had no contact with a leader yet, so its catalog may be "
+                "incomplete. Try another node."
             )
         if len(self._open) >= STREAMS_MAX:
             raise Overloaded(
-                f"{STREAMS_MAX} xDS streams are open, the most that one node serves: ask another",
+                f"This node has reached its limit of {STREAMS_MAX} xDS streams. Try another node.",
                 retry_after=5.0,
             )
         self._open[listener] = None
@@ -93,7 +104,7 @@ class XdsStreams:
             self.cache.forget_all()
 
     def refusal(self, refusal: Nack, client: str) -> None:
-        """Count it; and say once what was refused, as every client says the same."""
+        """Count a NACK. Log each distinct error once, because many clients report the same."""
         self.refused += 1
         key = (refusal.kind, refusal.why)
         if key in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
@@ -102,19 +113,24 @@ class XdsStreams:
         names = refusal.names
         more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
         log.warning(
-            "client %r refuses %s of %s%s, and goes on with what it had: %s",
+            "Client %r rejected the %s update for %s%s and keeps its previous configuration: %s",
             client, short(refusal.kind), ", ".join(names[:_NAMES_SHOWN]) or "nothing", more,
             refusal.why,
         )  # fmt: skip
 
     def wake_all(self) -> None:
-        """Have all streams look at how they are."""
+        """Wake every stream so that it rechecks its access."""
         for each in list(self._open):
             each.wake()
 
     def metrics(self) -> list[Metric]:
         return [
-            Metric("waypost_xds_streams", "gauge", "xDS streams open.", [({}, len(self._open))]),
+            Metric(
+                "waypost_xds_streams",
+                "gauge",
+                "Number of open xDS streams.",
+                [({}, len(self._open))],
+            ),
             Metric(
                 "waypost_xds_responses_total",
                 "counter",
@@ -124,12 +140,12 @@ class XdsStreams:
             Metric(
                 "waypost_xds_refused_total",
                 "counter",
-                "Responses that an xDS client refused (NACK).",
+                "Responses that an xDS client rejected (NACK).",
                 [({}, self.refused)],
             ),
         ]
 
-    # What the registry tells
+    # Watch callbacks
 
     @property
     def is_slow(self) -> bool:
@@ -152,7 +168,7 @@ class XdsStreams:
         self._begin_round()
 
     def send_bookmark(self, revision: int) -> None:
-        """Nothing changed."""
+        """Ignore the bookmark, because xDS clients only need changes."""
 
     # Rounds
 
@@ -168,7 +184,7 @@ class XdsStreams:
         self._wake(deque(to_wake), self._loop.time())
 
     def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:
-        """Wake the next few; when all are awake, rest for as long as that took."""
+        """Wake the next few streams. After the last, pause for as long as the round took."""
         for _ in range(min(WOKEN_AT_ONCE, len(listeners))):
             listeners.popleft().wake()
         if listeners:

@@ -1,10 +1,11 @@
-"""TLS for xDS: this node ends it, and passes the bytes on to gRPC over loopback.
+"""Terminate TLS for xDS and relay the plaintext to the gRPC server over loopback.
 
-A gRPC server in Python either demands a certificate of every client, or asks none for one.  But
-gRPC's own clients can show only a certificate, and Envoy sends a token.  So TLS is not left to it.
+Python's gRPC server either requires a client certificate or never requests one. Certificates have
+to be optional here, because proxyless gRPC clients can only authenticate with a certificate, while
+Envoy sends a token.
 
-gRPC knows a connection by the port that it comes from.  That port is bound here for as long as it
-stands for a client, so no other program on this machine can pass for that client.
+The gRPC server identifies each relayed connection by its source port. That port stays bound for as
+long as it is mapped to a client, so no other local process can impersonate the client.
 """
 
 import asyncio
@@ -24,11 +25,11 @@ INNER_HOST: Final = "127.0.0.1"
 class TlsClient(NamedTuple):
     client_info: ClientInfo
     certificate: bytes
-    """Empty if it has shown none."""
+    """The client's DER certificate, or empty bytes if it presented none."""
 
 
 class TlsFront:
-    """The connections by TLS to one xDS server."""
+    """Relays TLS connections to the internal port of an xDS server."""
 
     def __init__(
         self,
@@ -38,7 +39,7 @@ class TlsFront:
     ) -> None:
         self._context = context
         self.clients: dict[str, TlsClient] = {}
-        """By what gRPC calls their peer."""
+        """The connected clients, keyed by the peer string that gRPC reports."""
         self._connection_tracker = connection_tracker
         self._inner_port = inner_port
         self._tasks: set[asyncio.Task[None]] = set()
@@ -58,7 +59,7 @@ class TlsFront:
         tls = writer.get_extra_info("ssl_object")
         certificate = tls.getpeercert(binary_form=True)
         if certificate and tls.context is not self._context():
-            return  # the secret may have changed during the handshake
+            return  # The secret may have been rotated during the handshake.
         with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
             client_info = self._connection_tracker.enter_by("xds", writer.transport)
             at_end.callback(client_info.leave)
@@ -73,7 +74,7 @@ class TlsFront:
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
 
     def verify_again(self) -> None:
-        """The secret has changed: clients with a certificate must show it anew."""
+        """Disconnect the clients that use a certificate, because the secret was rotated."""
         for peer, (client_info, certificate) in list(self.clients.items()):
             if certificate:
                 self.clients[peer] = TlsClient(client_info, b"")

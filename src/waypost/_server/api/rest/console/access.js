@@ -1,4 +1,4 @@
-// Who may do what, and what they have done.  Tokens are made on the command line, never in a browser.
+// The access page, which lists identities and the audit log. Tokens can only be created with the CLI.
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
@@ -34,7 +34,7 @@ export async function show(_, { status }) {
       h(
         "p.verdict",
         t(
-          'Whoever reaches this registry needs no token. "waypost secure" changes that.',
+          'This registry does not require authentication. Run "waypost secure" to require tokens.',
           "访问此注册中心目前不需要令牌，可用 waypost secure 开启保护。",
         ),
       ),
@@ -43,22 +43,22 @@ export async function show(_, { status }) {
       table(
         [
           t("Name", "名称"),
-          t("May", "权限"),
+          t("Grants", "权限"),
           t("Tokens", "令牌数"),
-          t("Ends", "到期"),
+          t("Expires", "到期"),
           t("Instances", "实例数"),
         ],
         identities.map(identity),
-        t("There is none.", "还没有身份。"),
+        t("No identities.", "还没有身份。"),
       ),
-      h("small", t("To change them: ", "修改请用："), "waypost allow · waypost rotate · waypost revoke"),
+      h("small", t("Manage identities with: ", "修改请用："), "waypost allow · waypost rotate · waypost revoke"),
     ),
     card(
-      t("The latest writes with a token", "最近凭令牌进行的写入"),
+      t("Recent authenticated writes", "最近凭令牌进行的写入"),
       table(
-        [t("When", "时间"), t("Who", "操作者"), t("What", "操作")],
+        [t("Time", "时间"), t("Actor", "操作者"), t("Action", "操作")],
         lines.map(line),
-        t("This node has noted none in the last day.", "最近一天内此节点没有记录。"),
+        t("This node has recorded no authenticated writes in the last 24 hours.", "最近一天内此节点没有记录。"),
       ),
     ),
   ];

@@ -1,8 +1,8 @@
-// Requests to the node, and the page's own address.  Every path is relative, for the sake of proxies.
+// API requests and URL routing. All paths are relative, so the console works behind a path-prefix proxy.
 
 export const session = { isDemo: false };
 
-/** Behind "waypost ui" the link has a code that works once, for a key that this tab keeps. */
+/** Exchanges the one-time code in a "waypost ui" link for a key, which is stored for this tab. */
 export async function signIn() {
   if (!location.hash.startsWith("#code=")) return;
   const code = location.hash.slice("#code=".length);
@@ -34,7 +34,7 @@ export const get = (path, parameters = {}, timeoutMs = 15000) =>
 export const inPath = (service) => service.split("/").map(encodeURIComponent).join("/");
 export const link = (view, parameters = {}) => `#/${view}${query(parameters)}`;
 
-/** All that the page shows follows from its address, so a link survives a reload. */
+/** Returns the current view and its parameters. They are kept in the URL, so they survive a reload. */
 export function place() {
   const [view, parameters] = location.hash.slice(2).split("?");
   return { view: view || "overview", ...Object.fromEntries(new URLSearchParams(parameters)) };

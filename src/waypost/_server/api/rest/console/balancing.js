@@ -1,12 +1,12 @@
-// One real call: its candidates, what its consumer expected of each, and the choice.
+// The load balancing page, which explains how a consumer chose the instance for one sampled call.
 
 import { get, inPath, refresh } from "./api.js";
 import { h } from "./dom.js";
 import { button, card, choice, instanceLink, table, tile, time } from "./parts.js";
 import { msText, t } from "./words.js";
 
-const ALIKE = 2; // as in balance/latency.py
-let held = null; // a call stays until the reader asks for another
+const ALIKE = 2; // The latency ratio that counts as a tie. Must match balance/latency.py.
+let held = null; // The displayed call, which stays until the user requests another.
 
 export const title = () => t("Load balancing", "负载均衡");
 
@@ -31,7 +31,7 @@ export async function show(place) {
     h(
       "p.soft",
       t(
-        "The registry only lists the instances. Each consumer (a program that calls a service) chooses one by itself, for every call. While this page is open, consumers tell it of some real calls.",
+        "The registry only provides the list of instances. Each consumer (a program that calls a service) chooses an instance for every call. While this page is open, consumers report a sample of their calls.",
         "注册中心只提供实例列表，每次调用选哪个实例由消费者自己决定。此页面打开期间，消费者会抽样上报真实的调用。",
       ),
     ),
@@ -49,7 +49,7 @@ export async function show(place) {
       ? explanation(held)
       : h(
           "p.verdict",
-          t("Waiting for a call by Waypost's Python library…", "正在等待来自 Waypost Python 客户端的调用……"),
+          t("Waiting for a call from Waypost's Python client…", "正在等待来自 Waypost Python 客户端的调用……"),
         ),
   ];
 }
@@ -59,10 +59,10 @@ function explanation({ consumer, service, time_ms, choice: made }) {
   const slowest = Math.max(...made.candidates.map((each) => each.slowness));
   const fate = (each) => {
     if (each.id === made.chosen.id) return h("span.badge.good", t("chosen", "选中"));
-    if (!each.share) return h("span.badge.bad", t("left out", "已排除"));
+    if (!each.share) return h("span.badge.bad", t("excluded", "已排除"));
     return made.compared.some(({ id }) => id === each.id)
-      ? h("span.badge.warn", t("drawn, and lost", "抽中但落选"))
-      : t("not drawn", "未抽中");
+      ? h("span.badge.warn", t("sampled, not chosen", "抽中但落选"))
+      : t("not sampled", "未抽中");
   };
   const row = (each) => [
     instanceLink({ service, id: each.id }),
@@ -73,20 +73,20 @@ function explanation({ consumer, service, time_ms, choice: made }) {
     ],
     each.in_flight,
     each.share * each.load_weight === 1
-      ? t("as usual", "正常")
-      : t("usual × ", "正常 × ") + (each.share * each.load_weight).toFixed(2),
+      ? t("normal", "正常")
+      : t("normal × ", "正常 × ") + (each.share * each.load_weight).toFixed(2),
   ];
   const drawn = (each) =>
-    tile(each.id + t(" is expected to take", " 预计耗时"), expected(each), [
+    tile(each.id + t(" expected latency", " 预计耗时"), expected(each), [
       fate(each),
-      t(`${each.in_flight} calls under way`, `${each.in_flight} 个调用进行中`),
+      t(`${each.in_flight} in flight`, `${each.in_flight} 个调用进行中`),
     ]);
   return [
     card(
       [
         time(time_ms),
         t(
-          ` ${consumer} called ${service}, and chose ${made.chosen.id}`,
+          ` ${consumer} called ${service} and chose ${made.chosen.id}`,
           ` ${consumer} 调用 ${service}，选中了 ${made.chosen.id}`,
         ),
       ],
@@ -94,14 +94,14 @@ function explanation({ consumer, service, time_ms, choice: made }) {
       h("div.tiles", made.compared.map(drawn)),
     ),
     card(
-      t("The candidates", "候选实例"),
+      t("Candidates", "候选实例"),
       table(
         [
           t("Instance", "实例"),
-          t("In this call", "本次结果"),
-          t("Expected to take", "预计耗时"),
-          t("Calls under way", "进行中的调用"),
-          t("Drawn how often", "被抽中的频率"),
+          t("Outcome", "本次结果"),
+          t("Expected latency", "预计耗时"),
+          t("Calls in flight", "进行中的调用"),
+          t("Sampling rate", "被抽中的频率"),
         ],
         made.candidates.map(row),
       ),
@@ -109,8 +109,8 @@ function explanation({ consumer, service, time_ms, choice: made }) {
         h(
           "p.soft",
           t(
-            "Why draw two, and not take the fastest of all? Every consumer would then rush to the same instance. " +
-              "The estimates come from this consumer's own recent calls. A slow answer is gradually forgotten, so a slow instance is tried again later.",
+            "The policy compares two random instances, because always choosing the fastest would send every consumer to the same instance. " +
+              "The estimates come from this consumer's own recent calls. Old measurements decay over time, so a slow instance is eventually tried again.",
             "为什么随机抽两个，而不直接选最快的？因为那样所有消费者会一齐涌向同一个实例。" +
               "预计耗时来自该消费者自己最近的调用；被冷落的实例估值会逐渐降低，从而再获得机会。",
           ),
@@ -122,16 +122,16 @@ function explanation({ consumer, service, time_ms, choice: made }) {
 function reason({ policy, chosen, compared }, expected) {
   const [won, other] = [chosen.id, compared.find((each) => each.id !== chosen.id)];
   if (policy === "round_robin")
-    return t(`It takes the instances in turn, and ${won} was next.`, `它轮流使用各实例，这次轮到 ${won}。`);
+    return t(`The consumer uses round robin, and ${won} was next.`, `它轮流使用各实例，这次轮到 ${won}。`);
   if (policy === "weighted")
-    return t(`It gives turns by weight, and ${won} was next.`, `它按权重轮流使用各实例，这次轮到 ${won}。`);
+    return t(`The consumer uses weighted round robin, and ${won} was next.`, `它按权重轮流使用各实例，这次轮到 ${won}。`);
   if (!other)
     return t(
-      `It drew ${won} at random, and compared it with no other.`,
+      `The consumer picked ${won} at random, without comparing it to another instance.`,
       `它随机抽中了 ${won}，没有与其他实例比较。`,
     );
   const drew = t(
-    `It drew two usable instances at random, ${won} and ${other.id}. `,
+    `The consumer sampled two usable instances at random, ${won} and ${other.id}. `,
     `它从可用实例中随机抽出 ${won} 和 ${other.id}。`,
   );
   if (Math.max(chosen.slowness / other.slowness, other.slowness / chosen.slowness) > ALIKE) {
@@ -139,20 +139,20 @@ function reason({ policy, chosen, compared }, expected) {
     return (
       drew +
       t(
-        `${won} should answer sooner: in ${cost(chosen)}, against ${cost(other)}.`,
+        `It expected ${won} to respond sooner (${cost(chosen)} versus ${cost(other)}).`,
         `${won} 预计更快应答：${cost(chosen)}，而另一个要 ${cost(other)}。`,
       )
     );
   }
   const alike = t(
-    "Expected times are rough, so they count as alike unless one is twice the other. ",
+    "Latency estimates are rough, so values within a factor of two count as a tie. ",
     "估值并不精确，相差不到一倍即视为相当。",
   );
   const decided =
     chosen.in_flight < other.in_flight
-      ? t(`These are alike, and ${won} had fewer calls under way.`, `两者相当，而 ${won} 进行中的调用更少。`)
+      ? t(`The estimates were tied, and ${won} had fewer calls in flight.`, `两者相当，而 ${won} 进行中的调用更少。`)
       : t(
-          "These are alike and equally busy, so the first drawn won.",
+          "The instances were tied and equally busy, so the first one was chosen.",
           "两者速度相当、同样繁忙，于是选了先抽中的那个。",
         );
   return drew + alike + decided;

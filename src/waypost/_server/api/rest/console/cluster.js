@@ -1,4 +1,4 @@
-// How this very cluster agrees: its elections and its writes, live and step by step.
+// The cluster page, which visualizes elections and writes, either live or as a step-by-step replay.
 
 import { get, refresh, send, session } from "./api.js";
 import { h } from "./dom.js";
@@ -7,8 +7,8 @@ import { msText, stateWord, t } from "./words.js";
 
 const KINDS = ["stands", "votes", "leads", "follows", "write"];
 const ROLES = { stands: "candidate", leads: "leader", write: "leader" };
-const known = new Map(); // the page keeps what a node has told, because a killed one forgets it
-let replay = null; // { steps, at } while the past is shown
+const known = new Map(); // Events are cached here, because a node loses them when it restarts.
+let replay = null; // Holds { steps, at } during a replay.
 
 export const title = () => t("Cluster", "集群");
 
@@ -19,7 +19,7 @@ export async function show(_, { status, quorum }) {
       h(
         "p",
         t(
-          "This registry keeps its log on an etcd, which holds the elections.",
+          "This registry stores its log in etcd, which handles leader elections.",
           "此注册中心的日志保存在 etcd 中，选举由 etcd 完成。",
         ),
       ),
@@ -40,8 +40,8 @@ export async function show(_, { status, quorum }) {
     h(
       "p.soft",
       t(
-        `Each of the ${voters.length} members keeps a copy of the registry. One, the leader, puts all changes in order. ` +
-          `Every decision needs a majority, here ${quorum}. Any two majorities share a member, so they cannot decide differently.`,
+        `Each of the ${voters.length} members keeps a copy of the registry, and the leader orders all changes. ` +
+          `Every decision requires a quorum, which is a majority of the members (${quorum}). Any two quorums overlap, so they cannot make conflicting decisions.`,
         `${voters.length} 个成员各保存一份注册表，由其中的领导者为所有变更排序。` +
           `任何决定都需要多数派（这里是 ${quorum} 个）同意。两个多数派必有共同成员，所以不会做出相反的决定。`,
       ),
@@ -49,7 +49,7 @@ export async function show(_, { status, quorum }) {
     h(
       "div.columns",
       card(
-        replay ? t("Replay", "回放") : t("Your cluster, live", "集群实况"),
+        replay ? t("Replay", "回放") : t("Live view", "集群实况"),
         ring(replay ? membersAfter(shown, voters) : voters, step, cluster),
         h(
           "p.verdict",
@@ -71,7 +71,7 @@ export async function show(_, { status, quorum }) {
   ];
 }
 
-/** Clocks of nodes are compared only roughly, so what is close in time is ordered by its cause. */
+/** Caches new events and returns all events, sorting near-simultaneous ones causally due to clock skew. */
 function remember(events) {
   for (const each of events)
     known.set(each.id, { ...each, time_ms: known.get(each.id)?.time_ms ?? each.time_ms });
@@ -80,7 +80,7 @@ function remember(events) {
     (a, b) => (Math.abs(a.time_ms - b.time_ms) < 300 && rank(a) - rank(b)) || a.time_ms - b.time_ms,
   );
   for (const each of all.slice(0, -1200)) known.delete(each.id);
-  // A moment without a leader in the course of an election needs no step of its own.
+  // Hide the brief leaderless state that is part of every election.
   const isInElection = ({ node, time_ms }) =>
     all.some(
       (each) =>
@@ -94,29 +94,29 @@ function remember(events) {
 function sentence({ kind, node, other, round, index, committed_ms }, { term, quorum }) {
   const counts =
     committed_ms === undefined
-      ? t("No majority has confirmed it.", "未得到多数派确认。")
-      : t("A majority has stored it, so it counts.", "多数派已保存，写入生效。");
+      ? t("A quorum has not acknowledged it.", "未得到多数派确认。")
+      : t("A quorum has stored it, so it is committed.", "多数派已保存，写入生效。");
   return {
-    lost: t(`${node} notices that its leader ${other} is gone.`, `${node} 发现领导者 ${other} 已失联。`),
-    waits: t(`${node} has no leader that a majority follows.`, `${node} 没有得到多数派支持的领导者。`),
+    lost: t(`Node ${node} loses contact with leader ${other}.`, `${node} 发现领导者 ${other} 已失联。`),
+    waits: t(`Node ${node} has no leader with a quorum.`, `${node} 没有得到多数派支持的领导者。`),
     stands: t(
-      `${node} begins ${term} ${round}, votes for itself, and asks the others.`,
+      `Node ${node} starts an election in ${term} ${round}, votes for itself and requests votes.`,
       `${node} 开启${term} ${round}，先投自己一票，再向其他成员拉票。`,
     ),
     votes: t(
-      `${node} votes for ${other} in ${term} ${round}.`,
+      `Node ${node} votes for ${other} in ${term} ${round}.`,
       `${node} 在${term} ${round} 投票给 ${other}。`,
     ),
     leads:
       round > 1
         ? t(
-            `${node} has the ${quorum} votes that it needs, and leads in ${term} ${round}.`,
+            `Node ${node} wins the election with ${quorum} votes and becomes the leader in ${term} ${round}.`,
             `${node} 得到所需的 ${quorum} 票，成为${term} ${round} 的领导者。`,
           )
-        : t(`${node} is the first leader of these members.`, `${node} 是这组成员的首任领导者。`),
-    follows: t(`${node} follows ${other}.`, `${node} 开始跟随 ${other}。`),
+        : t(`Node ${node} is the first leader of this configuration.`, `${node} 是这组成员的首任领导者。`),
+    follows: t(`Node ${node} follows ${other}.`, `${node} 开始跟随 ${other}。`),
     write: t(
-      `${node} sends write ${index} to all members. ${counts}`,
+      `Node ${node} sends write ${index} to all members. ${counts}`,
       `${node} 把第 ${index} 次写入发给所有成员。${counts}`,
     ),
   }[kind];
@@ -127,12 +127,12 @@ function summary(members, { quorum }) {
   const spare = members.filter((each) => each.role !== "away").length - quorum;
   if (spare < 0)
     return t(
-      "Without a majority, nobody can be elected and no write can count.",
+      "Quorum is lost, so no leader can be elected and no write can be committed.",
       "没有多数派，就选不出领导者，任何写入都无法生效。",
     );
-  if (!leader) return t("An election is under way.", "正在选举。");
+  if (!leader) return t("An election is in progress.", "正在选举。");
   return t(
-    `${leader} leads, and sends each write to the others. Writes stop if it loses ${spare + 1} of those that are up.`,
+    `Node ${leader} is the leader and replicates each write. The cluster tolerates ${spare} more node ${spare === 1 ? "failure" : "failures"}.`,
     `${leader} 是领导者，它把每次写入发给其他成员。再有 ${spare + 1} 个成员故障，写入就会停止。`,
   );
 }
@@ -172,8 +172,8 @@ function ring(members, step, { term }) {
   const toAll = (from, label) =>
     members.filter((each) => each.role !== "away").map((each) => arrow(from, each.name, label));
   let arrows = toAll(members.find((each) => each.role === "leader")?.name, t("writes", "写入"));
-  if (step?.kind === "stands") arrows = toAll(step.node, t("vote for me", "请投我一票"));
-  if (step?.kind === "votes") arrows = arrow(step.node, step.other, t("yes", "同意"));
+  if (step?.kind === "stands") arrows = toAll(step.node, t("vote request", "请投我一票"));
+  if (step?.kind === "votes") arrows = arrow(step.node, step.other, t("vote", "同意"));
   const circle = ({ name, role, round }) => {
     const [x, y] = at.get(name);
     return h(
@@ -193,7 +193,7 @@ function ring(members, step, { term }) {
   );
 }
 
-/** Where the steps of the latest election begin. */
+/** Returns the index of the first event of the latest election. */
 function lastElection(events) {
   let at = events.findLastIndex((each) => each.kind === "leads");
   while (at > 0 && !["write", "follows", "leads"].includes(events[at - 1].kind)) at--;
@@ -242,12 +242,12 @@ function killing(members) {
     h(
       "div.row",
       kill("leader", t("Kill the leader", "终止领导者")),
-      kill("majority", t("Kill two of three", "终止三个中的两个")),
+      kill("majority", t("Kill two of the three nodes", "终止三个中的两个")),
     ),
     h(
       "small",
       t(
-        "These really kill processes of the demo. They start again after ten seconds.",
+        "These buttons kill real demo processes, which restart after ten seconds.",
         "这会真的终止演示中的进程，十秒后它们会自动重启。",
       ),
     ),
@@ -255,14 +255,14 @@ function killing(members) {
 }
 
 async function writeCard(write, { members, quorum, durable }) {
-  const heading = t("When does a write count?", "写入何时生效？");
+  const heading = t("When is a write committed?", "写入何时生效？");
   if (!durable)
     return card(
       heading,
       h(
         "p",
         t(
-          "At once: this node is alone, and keeps everything in memory.",
+          "Writes are committed immediately, because this is a single in-memory node.",
           "立即生效：只有这一个节点，数据都在内存中。",
         ),
       ),
@@ -270,7 +270,7 @@ async function writeCard(write, { members, quorum, durable }) {
   const rule = h(
     "p.soft",
     t(
-      `A write, such as a registration, counts ("is committed") once it is on the disks of ${quorum} of the ${members.length} members. Only then is the program that asked for it told so. All members write at the same time, and a shorter bar is a faster one.`,
+      `A write, such as a registration, is committed once ${quorum} of the ${members.length} members have stored it on disk. Only then does the client get a response. The members write in parallel, and each bar shows how long a member took.`,
       `一次写入（比如注册）落到 ${members.length} 个成员中 ${quorum} 个的磁盘上才算生效（即“已提交”），这时才会答复请求方。横条越短，该成员越快。`,
     ),
   );
@@ -281,17 +281,17 @@ async function writeCard(write, { members, quorum, durable }) {
   const what =
     change?.revision === index
       ? `${change.instance.id} → ${stateWord(change.kind === "down" ? "removed" : stateOf(change.instance))}`
-      : t("it changed no instance", "未改动任何实例");
+      : t("no instance changed", "未改动任何实例");
   const percent = (ms) => `${(95 * ms) / Math.max(committed_ms ?? 0, ...Object.values(disks), 0.01)}%`;
   const lane = (name) => {
-    if (!Object.hasOwn(disks, name)) return h("div.bad", t(`${name} did not confirm it`, `${name} 未确认`));
+    if (!Object.hasOwn(disks, name)) return h("div.bad", t(`Node ${name} did not acknowledge the write`, `${name} 未确认`));
     const isLate = disks[name] > committed_ms;
     return [
       h(
         "div",
-        t(`on ${name}'s disk after `, `${name} 落盘：`),
+        t(`Stored on node ${name} after `, `${name} 落盘：`),
         msText(disks[name]),
-        isLate && t(" (not waited for)", "（无需等待）"),
+        isLate && t(" (after the commit)", "（无需等待）"),
       ),
       h("div.bar", h(isLate ? "span.soft" : "span.good", { style: `width: ${percent(disks[name])}` })),
     ];
@@ -299,13 +299,13 @@ async function writeCard(write, { members, quorum, durable }) {
   const order = members.toSorted((a, b) => (disks[a] ?? 1e9) - (disks[b] ?? 1e9));
   const verdict =
     committed_ms === undefined
-      ? h("p.bad", t("Not committed: no majority has confirmed it.", "未提交：没有得到多数派确认。"))
+      ? h("p.bad", t("Not committed, because a quorum has not acknowledged the write.", "未提交：没有得到多数派确认。"))
       : h(
           "p.good",
           h(
             "strong",
             t(
-              `✓ Committed after ${msText(committed_ms)}: ${quorum} of ${members.length} have it.`,
+              `✓ Committed after ${msText(committed_ms)}, when ${quorum} of ${members.length} members had stored it.`,
               `✓ ${msText(committed_ms)} 后提交：已有 ${quorum} 个成员落盘。`,
             ),
           ),
@@ -317,7 +317,7 @@ async function writeCard(write, { members, quorum, durable }) {
       "p",
       time(write.time_ms),
       t(
-        ` Write ${index}, passed on by the leader ${write.node}: `,
+        ` Write ${index}, replicated by leader ${write.node}: `,
         ` ${write.node} 发出第 ${index} 次写入：`,
       ),
       h("strong", what),
@@ -336,23 +336,23 @@ function electionCard(events, cluster) {
     h(
       "p.soft",
       t(
-        `When the leader is gone, a member asks the others to vote for it in a new ${cluster.term}, which is a numbered period of leadership. A majority makes it the leader. `,
+        `When the leader fails, a member starts a new ${cluster.term} (a numbered period of leadership) and requests votes. It becomes the leader if a majority votes for it. `,
         `领导者失联后，某个成员会开启新的${cluster.term}（带编号的一届领导期）并请求投票，得到多数票即当选。`,
       ),
       cluster.engine === "paxos"
         ? t(
-            "Its voters hand it the writes that it lacks, so none that counted is lost.",
+            "The voters send the new leader any writes that it is missing, so no committed write is lost.",
             "投票者会把它缺少的写入交给它，因此已生效的写入不会丢失。",
           )
         : t(
-            "Nobody votes for a member whose copy is older than their own, so no write that counted is lost.",
+            "Members only vote for a candidate whose log is at least as up to date as their own, so no committed write is lost.",
             "成员不会投票给数据比自己旧的候选人，因此已生效的写入不会丢失。",
           ),
     ),
     table(
-      [t("When", "时间"), t("The latest election", "最近一次选举")],
+      [t("Time", "时间"), t("Latest election", "最近一次选举")],
       steps.map((each) => [time(each.time_ms), sentence(each, cluster)]),
-      t("There has been none.", "尚未发生过选举。"),
+      t("No elections yet.", "尚未发生过选举。"),
     ),
   );
 }

@@ -1,4 +1,4 @@
-// Who calls whom: each service stands below those that watch it.
+// The dependency graph page. Each service is drawn below the consumers that watch it.
 
 import { get, link } from "./api.js";
 import { h } from "./dom.js";
@@ -26,30 +26,30 @@ export async function show({ service = "" }) {
     h(
       "p.soft",
       t(
-        "A consumer watches each service that it calls, so the registry knows these arrows. The calls themselves go directly.",
+        "Consumers watch the services they call, and this graph is built from those watches. The calls themselves do not pass through the registry.",
         "消费者会订阅它要调用的服务，注册中心因此知道这些依赖。调用本身并不经过注册中心。",
       ),
     ),
     h(
       "section",
-      field("service", t("Only around this name", "只看与此名称相关的")),
+      field("service", t("Filter by name", "只看与此名称相关的")),
       edges.length > 0 && drawing(edges, health),
       matching.length > edges.length &&
         h(
           "p.soft",
           t(
-            `The worst ${edges.length} of ${matching.length} arrows.`,
+            `Showing the ${edges.length} least healthy of ${matching.length} dependencies.`,
             `共 ${matching.length} 条依赖，仅显示状态最差的 ${edges.length} 条。`,
           ),
         ),
     ),
     card(
-      t("As a list", "列表"),
+      t("Dependency list", "列表"),
       table(
-        [t("Consumer", "消费者"), t("Calls", "调用的服务"), t("Processes", "进程数")],
+        [t("Consumer", "消费者"), t("Service", "调用的服务"), t("Processes", "进程数")],
         rows,
         t(
-          "No client of Waypost's library watches a service that you may operate.",
+          "No Waypost client is watching a service that you have permission to operate.",
           "在你有权运维的服务中，还没有被 Waypost 客户端订阅的。",
         ),
       ),
@@ -57,7 +57,7 @@ export async function show({ service = "" }) {
   ];
 }
 
-/** The names in rows.  A cycle is broken at any of its members, and a long row is wrapped. */
+/** Arranges the names in rows, callers first. Cycles are broken arbitrarily, and long rows are wrapped. */
 function layers(edges, perRow) {
   const left = new Set(edges.flatMap((each) => [each.consumer, each.service]));
   const rows = [];
@@ -98,7 +98,7 @@ function drawing(edges, health) {
         { x, y: y + 38 },
         isService
           ? `${own.pickable} / ${own.instances} ${t("usable", "可用")}`
-          : t("only calls", "仅发起调用"),
+          : t("consumer only", "仅发起调用"),
       ),
     );
   };

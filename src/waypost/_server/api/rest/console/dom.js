@@ -1,11 +1,11 @@
-// Makes elements, and updates the page in place, so that focus and typing survive each refresh.
-// Whatever providers wrote becomes text here, and is never read as markup.
+// Creates elements and patches the DOM in place, so that focus and input survive each refresh.
+// Strings always become text nodes, so data from providers is never interpreted as HTML.
 
 const OF_SVG = new Set(["svg", "g", "path", "rect", "circle", "text", "marker", "title", "svg:a"]);
 const EVENTS = ["onclick", "oninput", "onsubmit"];
 const nodes = (children) => children.flat(Infinity).filter((each) => each || each === 0);
 
-/** h("p.soft", { title: "attributes may be left out" }, ...children) */
+/** Creates an element, as in h("p.soft", { title: "Hint" }, ...children). The attributes are optional. */
 export function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   const element = OF_SVG.has(tag)
@@ -22,7 +22,7 @@ export function h(selector, ...children) {
 }
 
 function set(element, name, value) {
-  // The content security policy allows a style only by this property.
+  // The content security policy blocks the style attribute, but allows the style property.
   if (name === "style") element.style.cssText = value;
   else element.setAttribute(name, value);
 }

@@ -1,4 +1,4 @@
-// Who changed what, when and why.
+// The history page, which lists instance changes with their time, actor and reason.
 
 import { amendPlace, get } from "./api.js";
 import { h } from "./dom.js";
@@ -31,8 +31,8 @@ export async function pageOfChanges(conditions) {
       past.before > 0 && button(t("Older", "更早"), () => amendPlace({ before: past.before })),
       conditions.before && button(t("Newest", "最新"), () => amendPlace({ before: "" })),
       hidden > 0 &&
-        h("small", t(`${hidden} more were made in the same write.`, `同一次写入中还有 ${hidden} 项变更。`)),
-      !past.is_complete && h("small", t("Older changes are no longer kept.", "更早的变更已不再保留。")),
+        h("small", t(`${hidden} more changes from the same write are not shown.`, `同一次写入中还有 ${hidden} 项变更。`)),
+      !past.is_complete && h("small", t("Older changes are no longer retained.", "更早的变更已不再保留。")),
     ),
   ];
 }
@@ -44,7 +44,7 @@ export function changeTable(changes) {
       .slice(at + 1)
       .find((each) => each.instance.id === instance.id && each.instance.service === instance.service);
     const who = protocol
-      ? [by, address, t(`by the ${protocol} API`, `经 ${protocol} 接口`)].join(" ")
+      ? [by, address, t(`via the ${protocol} API`, `经 ${protocol} 接口`)].join(" ")
       : t("by the registry", "由注册中心");
     return [
       [time(change.time_ms), h("small", who)],
@@ -58,7 +58,7 @@ export function changeTable(changes) {
   return table(
     [t("Time / Actor", "时间与来源"), t("Instance", "实例"), t("Event / Reason", "变更与原因")],
     changes.map(row),
-    t("Nothing has changed.", "没有变更。"),
+    t("No changes.", "没有变更。"),
   );
 }
 

@@ -1,4 +1,4 @@
-// One instance, and what an operator can do to it.
+// The instance page, which shows details, health checks, history and operator actions.
 
 import { get, inPath, place, send } from "./api.js";
 import { h } from "./dom.js";
@@ -19,7 +19,7 @@ export async function show({ service, id, before }) {
   const heading = h("h1", serviceLink(service), ` / ${id}`);
   const history = card(t("History", "历史"), changes);
   if (!instance)
-    return [heading, h("p.verdict", t("It is not registered now.", "该实例当前未注册。")), history];
+    return [heading, h("p.verdict", t("This instance is not currently registered.", "该实例当前未注册。")), history];
   const path = `services/${inPath(service)}/instances/${encodeURIComponent(id)}`;
   const { checks } = await get(`${path}/checks`);
   const checkTable = table(
@@ -28,7 +28,7 @@ export async function show({ service, id, before }) {
       [h("div", each.name || each.id), badge(each.status)],
       h("pre", each.output || each.notes),
     ]),
-    t("It has none: its health is what its provider says.", "没有健康检查：健康状态由提供者自行上报。"),
+    t("No health checks. The provider reports this instance's health.", "没有健康检查：健康状态由提供者自行上报。"),
   );
   return [
     heading,
@@ -56,7 +56,7 @@ function details(instance) {
     [t("Node", "所在机器"), instance.node],
     [t("Tags", "标签"), instance.tags.join(", ")],
     [t("Ports", "其他端口"), pairs(instance.ports)],
-    [t("Meta", "元数据"), pairs(instance.meta)],
+    [t("Metadata", "元数据"), pairs(instance.meta)],
   ];
   return h(
     "dl",
@@ -67,10 +67,11 @@ function details(instance) {
 function actions({ id, incarnation, health, weight }, checks, path) {
   const action = (label, effect, act, fields = () => []) =>
     button(label, () => confirm(label, id, effect, act, ...fields()));
-  const incarnationQuery = `?incarnation=${incarnation}`; // not a newer process that has taken the id meanwhile
+  // Pin the incarnation, so that an action cannot affect a newer process with the same id.
+  const incarnationQuery = `?incarnation=${incarnation}`;
   const check = `${path}/checks/${MAINTENANCE}${incarnationQuery}`;
   const comesBack = t(
-    "Consumers will send it calls again, if it is healthy.",
+    "The instance will receive calls again if it is healthy.",
     "只要实例健康，消费者就会重新向它发起调用。",
   );
   async function drain() {
@@ -87,7 +88,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
       : action(
           t("Drain", "摘流"),
           t(
-            "It will get no new calls. Calls under way finish, and you can undo this.",
+            "The instance will stop receiving new calls. Calls in flight are not affected. You can undo this.",
             "它将不再接收新调用，进行中的调用不受影响。此操作可以撤销。",
           ),
           drain,
@@ -95,7 +96,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
     action(
       t("Set weight", "设置权重"),
       t(
-        "The weighted policy follows it, and 0 stops all calls. It holds until the provider registers again. In a secured registry, this needs an admin.",
+        "The weighted policy distributes calls by weight, and a weight of 0 stops all calls. The value applies until the provider registers again. In a secured registry, this requires admin access.",
         "加权策略按权重分配调用，0 表示不接收调用。提供者重新注册后会被覆盖。开启鉴权后需要管理员权限。",
       ),
       (form) => send("POST", `${path}/weight`, { weight: form.weight ? Number(form.weight) : null }),
@@ -112,7 +113,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
       : action(
           t("Begin maintenance", "进入维护"),
           t(
-            "It gets a failing check, and so no calls, until you end this or its checks are registered anew.",
+            "This adds a failing health check, so the instance receives no calls until you end maintenance or its checks are registered again.",
             "实例会多出一项不通过的检查，因而不再接收调用，直到你结束维护或检查被重新注册。",
           ),
           ({ notes }) => send("PUT", check, { kind: "manual", status: "critical", notes }),
@@ -121,7 +122,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
     action(
       t("Deregister", "注销"),
       t(
-        "It will be removed at once. Its process goes on, and only that can register it again.",
+        "The instance will be removed immediately. Its process keeps running, and only that process can register it again.",
         "实例将立即被移除。它的进程不会停止，也只有该进程才能重新注册。",
       ),
       () => send("DELETE", path + incarnationQuery),

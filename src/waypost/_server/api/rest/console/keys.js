@@ -1,4 +1,4 @@
-// Keys, and who has locked them.
+// The key-value page, which lists and edits keys and shows their lock holders.
 
 import { get, send } from "./api.js";
 import { h } from "./dom.js";
@@ -34,9 +34,9 @@ export async function show({ prefix }) {
       table(
         [t("Key", "键"), t("Value", "值"), t("Locked by session", "持锁会话"), t("Actions", "操作")],
         keys.map(row),
-        t("There is no key that you may read.", "没有你有权读取的键。"),
+        t("No keys found that you have permission to read.", "没有你有权读取的键。"),
       ),
-      has_more && h("p.soft", t("There are more: give a longer prefix.", "还有更多，请输入更长的前缀。")),
+      has_more && h("p.soft", t("More keys match. Enter a longer prefix to narrow the list.", "还有更多，请输入更长的前缀。")),
     ),
   ];
 }
@@ -46,7 +46,7 @@ function edit({ key, value, revision }) {
     t("Save", "保存"),
     revision ? key : t("a new key", "新键"),
     t(
-      "Whoever watches it gets the value at once. If somebody has changed it meanwhile, nothing is saved.",
+      "Watchers receive the new value immediately. Saving fails if the key has changed since it was loaded.",
       "订阅者会立即收到新值。如果期间已有人改动此键，则不会保存。",
     ),
     (form) => send("POST", "api/v1/keys", { key, ...form, revision }),
@@ -56,7 +56,7 @@ function edit({ key, value, revision }) {
 }
 
 function remove({ key, revision }) {
-  const effect = t("Its value, and any lock on it, will be gone for good.", "它的值和锁都将被永久删除。");
+  const effect = t("The key and any lock on it will be permanently deleted.", "它的值和锁都将被永久删除。");
   confirm(t("Delete", "删除"), key, effect, () =>
     send("POST", "api/v1/keys", { key, value: null, revision }),
   );

@@ -1,6 +1,6 @@
-// The frame of the console.  A view is a module with `title()`, and `show(place, overview)`, which
-// asks the node and returns elements.  The page asks every second, so its cost does not grow with
-// the number of changes.
+// The console's entry point, which renders the header, the alert banner and the current view.
+// A view is a module that exports `title()` and `show(place, overview)`. The latter fetches data and
+// returns DOM elements. Views poll the node, so their cost does not grow with the rate of changes.
 
 import * as access from "./access.js";
 import { get, link, place, refresh, signIn } from "./api.js";
@@ -26,18 +26,18 @@ let silence = null;
 let turn = 0;
 let timer = 0;
 
-/** Returns the headline and the explanation of the red banner, if anything is wrong. */
+/** Returns the headline and explanation for the alert banner, or an empty array if all is well. */
 function banner() {
   if (silence) {
     const since = overview ? timeText(overview.status.wall_ms) : "–";
     return [
-      silence.status < 500 ? silence.message : t("This node does not answer", "此节点没有响应"),
-      t(`What you see is from ${since}. The page keeps trying.`, `以下内容停留在 ${since}，页面会持续重试。`),
+      silence.status < 500 ? silence.message : t("This node is not responding", "此节点没有响应"),
+      t(`Showing data from ${since}. Retrying automatically.`, `以下内容停留在 ${since}，页面会持续重试。`),
     ];
   }
   const { status, members, quorum } = overview;
   const up = members.filter((each) => each.votes && each.role !== "away").length;
-  const refused = t("Writes are refused", "写入被拒绝");
+  const refused = t("Writes are unavailable", "写入被拒绝");
   if (members.length && up < quorum) {
     const away = members
       .filter((each) => each.role === "away")
@@ -46,8 +46,8 @@ function banner() {
     return [
       refused,
       t(
-        `There is no majority: ${status.node} hears ${up} of ${status.members.length} members, and a write needs ${quorum}. ` +
-          `Bring back ${away}. Meanwhile services go on calling the instances that they know.`,
+        `Quorum is lost. Node ${status.node} can reach ${up} of ${status.members.length} members, but writes require ${quorum}. ` +
+          `Restore ${away}. Until then, consumers keep calling the instances they have cached.`,
         `多数派已丢失：${status.members.length} 个成员中只有 ${up} 个在线，而写入需要 ${quorum} 个。` +
           `请恢复 ${away}。在此期间，各服务仍会调用已知的实例。`,
       ),
@@ -75,7 +75,7 @@ function drawFrame() {
     header,
     h("strong", "Waypost"),
     h("nav", Object.entries(LISTED).map(entry)),
-    h("small", overview && `${t("shown by member:", "当前节点")} ${overview.status.node}`),
+    h("small", overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
     button(
       isDark ? t("Light", "浅色") : t("Dark", "深色"),
@@ -84,7 +84,7 @@ function drawFrame() {
   );
 }
 
-/** It has a loop of its own, so that a slow view cannot hold back the alarm. */
+/** Polls the cluster status in its own loop, so that a slow view cannot delay the alert banner. */
 async function watchCluster() {
   try {
     [overview, silence] = [await get("overview", { limit: 0 }, 2000), null];

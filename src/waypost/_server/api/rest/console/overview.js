@@ -1,4 +1,4 @@
-// What is wrong now, the worst first.
+// The overview page, which shows the cluster status and the least healthy services.
 
 import { get, link, session } from "./api.js";
 import { h } from "./dom.js";
@@ -16,10 +16,10 @@ export async function show(place) {
   ]);
   const more = now.matching - now.services.length;
   const none = now.status.services
-    ? t("No service matches.", "没有符合条件的服务。")
-    : t("Nothing is registered yet. Try: ", "还没有服务注册。试试：") + "waypost register web --port 8000";
+    ? t("No matching services.", "没有符合条件的服务。")
+    : t("No services are registered yet. Try: ", "还没有服务注册。试试：") + "waypost register web --port 8000";
   const services = card(
-    t("Services, the worst first", "服务（问题最严重的在前）"),
+    t("Services (least healthy first)", "服务（问题最严重的在前）"),
     h("div.row", field("name", t("Name", "名称")), filters()),
     table(
       [t("Service", "服务"), t("Usable", "可用实例"), t("Health", "健康状态")],
@@ -29,11 +29,11 @@ export async function show(place) {
     more > 0 &&
       h(
         "p.soft",
-        t(`${more} more are no worse. Filter to find one.`, `另有 ${more} 个服务，可通过筛选查找。`),
+        t(`${more} more not shown. Use the filters to find a service.`, `另有 ${more} 个服务，可通过筛选查找。`),
       ),
   );
   const members = table(
-    [t("Member", "成员"), t("Role", "角色"), t("Writes behind", "落后条目数")],
+    [t("Member", "成员"), t("Role", "角色"), t("Replication lag", "落后条目数")],
     now.members.map((each) => [each.name, [badge(each.role), h("small", each.unready_reason)], each.lag ?? "?"]),
     now.status.members.join(", "),
   );
@@ -50,9 +50,9 @@ export async function show(place) {
       services,
       h(
         "div.stack",
-        card(t("The registry's members", "注册中心成员"), members),
+        card(t("Cluster members", "注册中心成员"), members),
         Boolean(now.status.sites) && sitesCard(now.status.sites),
-        card(t("Latest changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
+        card(t("Recent changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
       ),
     ),
   ];
@@ -62,19 +62,19 @@ function welcome() {
   return h(
     "p.verdict",
     t(
-      "This demo is a real registry on three nodes: a list of where the running copies (instances) of a small shop's services are. One of them, stock-3, fails now and then on purpose. ",
+      "This demo runs a real three-node registry that tracks the service instances of a small shop. The instance stock-3 fails periodically on purpose. ",
       "这个演示是一个真实的三节点注册中心，记录着一家小商店各个服务的运行副本（实例）在哪里。其中 stock-3 会故意时好时坏。",
     ),
     h(
       "a",
       { href: link("cluster") },
-      t("See what happens when its leader is killed", "看看领导者被终止后会怎样"),
+      t("See what happens when the leader is killed", "看看领导者被终止后会怎样"),
     ),
     t(", or see ", "，或者看看"),
     h(
       "a",
       { href: link("balancing", { service: "orders" }) },
-      t("why a call went where it went", "一次调用为何选中某个实例"),
+      t("how an instance is chosen for a call", "一次调用为何选中某个实例"),
     ),
     t(".", "。"),
   );
@@ -93,14 +93,14 @@ function tiles({ status, members, quorum, down, degraded, matching }) {
       down ? "bad" : "good",
     ),
     tile(
-      t("Degraded", "部分可用的服务"),
+      t("Services degraded", "部分可用的服务"),
       degraded,
       t("with some unusable instances", "有实例不可用"),
       degraded ? "warn" : "good",
     ),
     tile(
       t("Writes", "写入"),
-      takesWrites ? t("accepted", "正常") : t("refused", "被拒绝"),
+      takesWrites ? t("accepted", "正常") : t("rejected", "被拒绝"),
       `${status.engine} · ${t("leader", "领导者")} ${status.leader || "–"}`,
       takesWrites ? "good" : "bad",
     ),
@@ -108,7 +108,7 @@ function tiles({ status, members, quorum, down, degraded, matching }) {
       tile(
         t("Members up", "在线成员"),
         `${up} / ${all}`,
-        quorum > 0 && t(`a write needs a majority (quorum) of ${quorum}`, `写入需要 ${quorum} 个（多数派）`),
+        quorum > 0 && t(`writes require a quorum of ${quorum}`, `写入需要 ${quorum} 个（多数派）`),
         up < quorum ? "bad" : up < all ? "warn" : "good",
       ),
   );
@@ -127,6 +127,6 @@ function serviceRow(service) {
     ],
     service.instances
       ? counts.map(([state, count]) => badge(state, count))
-      : t("its last instance is gone", "已没有任何实例"),
+      : t("no instances left", "已没有任何实例"),
   ];
 }

@@ -1,4 +1,4 @@
-// What several views are made of.
+// UI components shared by several views.
 
 import { amendPlace, link, place, refresh } from "./api.js";
 import { h, update } from "./dom.js";
@@ -52,7 +52,7 @@ export function table(headings, rows, ifEmpty) {
   );
 }
 
-/** An input that is kept in the page's address. */
+/** Creates an input whose value is stored in the URL. */
 export function field(name, label, attributes = {}) {
   const oninput = (event) => amendPlace({ [name]: event.target.value, before: "" });
   return h("label", label, h("input", { name, value: place()[name], oninput, ...attributes }));
@@ -73,7 +73,7 @@ export function filters() {
     choice("health", t("Health", "健康状态"), [["", t("any", "全部")], ...healths]),
     field("tag", t("Tag", "标签")),
     field("zone", t("Zone", "可用区")),
-    field("meta", t("Meta", "元数据"), { placeholder: "key=value" }),
+    field("meta", t("Metadata", "元数据"), { placeholder: "key=value" }),
   ];
 }
 
@@ -82,7 +82,10 @@ export function conditions({ health, tag, zone, meta = "" }) {
   return { health: health || "any", tag, zone, [`meta.${key}`]: value };
 }
 
-/** Asks once, and says what will happen.  `act` gets the fields, and may return what came of it. */
+/**
+ * Shows a confirmation dialog that describes the effect of an action.
+ * `act` receives the form values and may return a success message.
+ */
 export function confirm(label, what, effect, act, ...fields) {
   const dialog = document.querySelector("dialog");
   const problem = h("p.bad", { role: "alert" });

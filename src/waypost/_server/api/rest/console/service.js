@@ -1,4 +1,4 @@
-// One service: its instances now or at some moment, and its history.
+// The service page, which shows current or past instances and the change history.
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
@@ -26,7 +26,7 @@ export async function show({ service, at, before, ...others }) {
     .map((each) => [
       instanceLink(each),
       found.uncertain.includes(each.id)
-        ? t("no longer known", "已无记录")
+        ? t("history unavailable", "已无记录")
         : [badge(stateOf(each)), h("small", each.why)],
       addressOf(each),
       each.weight,
@@ -47,21 +47,21 @@ export async function show({ service, at, before, ...others }) {
     h("h1", service),
     h(
       "div.row",
-      h("a", { href: link("dependencies", { service }) }, t("Who calls it?", "谁在调用它？")),
-      h("a", { href: link("balancing", { service }) }, t("Why did a call go there?", "调用为何选中该实例？")),
+      h("a", { href: link("dependencies", { service }) }, t("Dependencies", "依赖关系")),
+      h("a", { href: link("balancing", { service }) }, t("Load balancing", "负载均衡")),
     ),
     spillOver,
     card(
       `${t("Instances", "实例")} (${found.instances.length})`,
       h("div.row", filters()),
-      field("at", t("As it was at (empty for now)", "回看某一时刻（留空为当前）"), {
+      field("at", t("Point in time (leave empty for the current state)", "回看某一时刻（留空为当前）"), {
         type: "datetime-local",
         step: 1,
         style: "max-width: 18em",
       }),
-      table(headings, rows, found.error?.message ?? t("No instance matches.", "没有符合条件的实例。")),
+      table(headings, rows, found.error?.message ?? t("No matching instances.", "没有符合条件的实例。")),
       found.instances.length > SHOWN_MAX &&
-        h("p.soft", t(`These are the worst ${SHOWN_MAX}.`, `仅显示状态最差的 ${SHOWN_MAX} 个。`)),
+        h("p.soft", t(`Showing the ${SHOWN_MAX} least healthy instances.`, `仅显示状态最差的 ${SHOWN_MAX} 个。`)),
     ),
     card(t("History", "历史"), changes),
   ];

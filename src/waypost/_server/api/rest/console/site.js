@@ -1,4 +1,4 @@
-// Other sites: the state of their links, their services, and the instances that spill over.
+// Views of remote sites: link status, services, and the instances that receive spillover traffic.
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
@@ -31,7 +31,7 @@ export async function show({ site, service, name = "" }) {
     card(
       `${t("Services", "服务")} (${rows.length} / ${services.length})`,
       field("name", t("Name", "名称")),
-      table([t("Service", "服务"), t("Usable", "可用实例")], rows, t("No service matches.", "没有符合条件的服务。")),
+      table([t("Service", "服务"), t("Usable", "可用实例")], rows, t("No matching services.", "没有符合条件的服务。")),
     ),
   ];
 }
@@ -41,19 +41,19 @@ export function sitesCard(sites) {
     h("a", { href: link("site", { site }) }, site),
     [up ? h("strong.good", t("up", "正常")) : h("strong.bad", t("down", "中断")), h("small", unready_reason)],
     age_ms === null
-      ? t("never reached", "从未连通")
+      ? t("never connected", "从未连通")
       : [`${(age_ms / 1000).toFixed(1)} s`, h("small", `${t("revision", "修订号")} ${revision}`)],
   ]);
-  const headings = [t("Site", "站点"), t("Link", "链路"), t("Age of the copy", "副本时效")];
+  const headings = [t("Site", "站点"), t("Link", "链路"), t("Data age", "副本时效")];
   return card(t("Other sites", "其他站点"), table(headings, rows));
 }
 
-/** The instances of other sites that consumers get for a service now, if there are any. */
+/** Returns a card with the remote instances that a service currently resolves to, or false if none. */
 export async function spillOverCard(service) {
   if (!(await get("status")).sites) return false;
   const { instances } = await get(`services/${inPath(service)}`).catch(() => ({ instances: [] }));
   const elsewhere = instances.filter((each) => each.site);
-  return elsewhere.length > 0 && instancesCard(t("Calls go to other sites", "调用已转往其他站点"), elsewhere);
+  return elsewhere.length > 0 && instancesCard(t("Spillover to other sites", "调用已转往其他站点"), elsewhere);
 }
 
 function instancesCard(heading, instances) {

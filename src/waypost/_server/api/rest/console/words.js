@@ -1,4 +1,4 @@
-// English and Chinese stand side by side wherever a text is used, so neither can be forgotten.
+// Localization. Every call to t() takes both the English and the Chinese text, so neither can be missed.
 
 export const isChinese = () => (localStorage.waypostLanguage ?? navigator.language).startsWith("zh");
 export const t = (english, chinese) => (isChinese() ? chinese : english);
@@ -24,7 +24,7 @@ export const stateWord = (state) => t(state, STATES[state] ?? state);
 const OF_DAY = new Intl.DateTimeFormat("sv", { timeStyle: "medium" });
 const DAY = new Intl.DateTimeFormat("sv");
 
-/** Local time, with the date unless it is today. */
+/** Formats a timestamp in local time, omitting the date if it is today. */
 export function timeText(ms) {
   const day = DAY.format(ms);
   return (day === DAY.format() ? "" : `${day} `) + OF_DAY.format(ms);
