@@ -75,7 +75,7 @@ async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Pat
         node = world.up["a"].node
         node.startup = node.startup._replace(waits_until_secured=True)
 
-        with pytest.raises(Unavailable, match="before its registry is secured"):
+        with pytest.raises(Unavailable, match="until the registry is secured"):
             await request_access(world.line["a"], ALLOW_INTRUDER)
 
         node.mark_secured()

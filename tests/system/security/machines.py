@@ -187,10 +187,10 @@ def while_it_runs(m: Machines) -> None:
     assert "10.77.0.254 connects to b over http without a token" in refused.err, refused
 
     assert m.world.run("secure", "--enforce", "--anyway", *operator).json["mode"] == "enforced"
-    eventually(lambda: "use https and port 8501" in subprocess.check_output(plain, text=True))
+    eventually(lambda: "Use https with port 8501" in subprocess.check_output(plain, text=True))
     nodes[1].end()
     m.serve("b", "--cluster", m.cluster, "--insecure").line()
-    assert "use https and port 8501" in subprocess.check_output(plain, text=True)
+    assert "Use https with port 8501" in subprocess.check_output(plain, text=True)
     assert m.world.run("services", server=m.hosts["b"]).code == 4
     m.use(line)
 

@@ -113,7 +113,7 @@ async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyon
     async with connected(node, "") as unauthenticated:
         await administer(node, "enforce", anyway=True)
 
-        assert "connect again" in (await unauthenticated.fault(0)).message
+        assert "Reconnect with a token" in (await unauthenticated.fault(0)).message
 
 
 async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came_by(

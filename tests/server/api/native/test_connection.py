@@ -87,7 +87,7 @@ async def test_large_frame_before_hello_closes_the_connection(world: World) -> N
     established.raw(unfinished)
     unauthenticated.raw(unfinished)
 
-    assert "send HELLO first" in (await unauthenticated.fault(0)).message
+    assert "Send HELLO first" in (await unauthenticated.fault(0)).message
     assert await unauthenticated.receives_eof()
     established.raw(b"\0")
     assert (await established.fault(1)).code == "invalid"

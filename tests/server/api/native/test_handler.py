@@ -50,7 +50,7 @@ async def test_a_write_before_the_hello_is_not_carried_out(world: World) -> None
 
     peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
 
-    assert (await peer.fault(0)).message == "the first frame must be HELLO: send it, then ask"
+    assert (await peer.fault(0)).message == "The first frame must be HELLO. Complete the handshake before sending requests."
     assert await peer.receives_eof()
     assert world.node.revision == 0
 
@@ -60,7 +60,7 @@ async def test_a_version_that_cannot_be_ends_the_connection(world: World) -> Non
 
     peer.send_frame(wire.HELLO, 1, wire.Hello(0))
 
-    assert "this node speaks 1 to 1" in (await peer.fault(0)).message
+    assert "This node supports versions 1 to 1" in (await peer.fault(0)).message
     assert await peer.receives_eof()
 
 
@@ -95,7 +95,7 @@ async def test_a_kind_that_does_not_exist_is_refused_and_the_connection_stays_us
 
     fault = await peer.fault(7)
     assert (fault.code, fault.field) == ("invalid", "kind")
-    assert "200 is not a request of protocol version 1: see docs/protocol.md" in fault.message
+    assert "200 is not a request in protocol version 1. Upgrade the server" in fault.message
     assert not (await peer.resolve("orders")).known
 
 
@@ -327,7 +327,7 @@ async def test_an_id_may_be_used_again_and_even_twice_at_once(world: World) -> N
     peer.send_frame(wire.DETACH, 7, "s")
 
     refused = await peer.fault(7)  # detached before the attachment was answered
-    assert "only the session attached" in refused.message
+    assert "Only the session that is attached" in refused.message
     responses = [wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7)) for _ in range(3)]
     assert [number(a.outcomes[0]) for a in responses] == [1, 2, 3]
     # The attachment is the one that the ATTACH yielded: with it, and no other, the lease ends.

@@ -141,7 +141,7 @@ async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(wo
 
     for peer in (late, silent):
         fault = wire.decode_fault(await peer.receive(wire.FAULT, 0))
-        assert (fault.code, "ask another" in fault.message) == ("overloaded", True)
+        assert (fault.code, "Try another node" in fault.message) == ("overloaded", True)
         assert await peer.receives_eof()
     assert await before.register("orders", "o-1") == 1
 

@@ -243,7 +243,7 @@ async def test_a_connection_has_no_more_watches_than_allowed(world: World) -> No
     fault = await peer.fault(1_000 + wire.WATCHES_PER_CONNECTION_MAX)
 
     assert fault.code == "overloaded"
-    assert "watch all services at once" in fault.message
+    assert "Use a single watch for all services" in fault.message
 
 
 # The drain barrier

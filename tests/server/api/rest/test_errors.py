@@ -295,7 +295,7 @@ async def test_a_field_that_is_not_known_is_refused_with_those_that_are(
     problem = (await world.request(method, path, 400, json=body)).json()
 
     assert problem["field"] == field
-    listed = problem["detail"].partition("known are: ")[2].split(", ")
+    listed = problem["detail"].partition("valid fields are: ")[2].partition(".")[0].split(", ")
     assert known <= set(listed)
     assert field.rpartition(".")[2] not in listed
 
@@ -395,7 +395,7 @@ async def test_a_body_that_does_not_come_is_not_waited_for(
     raw = await world.raw(head.encode() + b'{"host": "h"')
 
     assert raw.startswith(b"HTTP/1.1 408"), raw
-    assert b"12 bytes came within 0.2 s" in raw
+    assert b"incomplete after 0.2 s. Only 12 bytes" in raw
     await world.get(of("web"), 404)
 
 

@@ -138,7 +138,7 @@ async def test_no_api_lets_a_page_of_another_site_write(
             response = await server.request(
                 path, 403, method=method, headers=headers, content=b"{}"
             )
-            assert "page of" in response.text
+            assert "cross-origin writes are not allowed" in response.text
 
 
 async def test_the_own_page_may_write_also_behind_a_proxy_that_changes_the_host(

@@ -81,7 +81,7 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
                 for method in ("GET", "PUT", "DELETE"):
                     refused = await plain.request(method, path, headers=BEARER)
                     assert refused.status_code == 403
-                    assert f"use https and port {port}" in refused.text
+                    assert f"Use https with port {port}" in refused.text
                     assert "location" not in refused.headers
             unknown = {"X-Consul-Token": "9f86d081884c7d659a2feaa0c55ad015"}
             assert (await plain.get("/metrics", headers=unknown)).status_code == 403

@@ -152,7 +152,7 @@ async def test_a_silent_address_does_not_keep_a_registration_waiting(world: Worl
     async with asyncio.timeout(5):
         registered = await world.register("web", "a")
 
-    assert registered["warnings"] == ["the advertised address did not answer within 250 ms"]
+    assert registered["warnings"] == ["The advertised address did not respond within 250 ms."]
 
 
 async def test_a_renewal_keeps_the_lease(world: World) -> None:
@@ -276,7 +276,8 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
             "POST",
             "/api/v1/batch",
             {"items": [{"op": "regster", "service": "a", "id": "b"}]},
-            "items[0].op: 'regster' is not one of register, renew, deregister, set_health",
+            "'items[0].op' is invalid. "
+            "'regster' is not one of register, renew, deregister, set_health",
         ),
         (
             "PUT",

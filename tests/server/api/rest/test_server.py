@@ -65,7 +65,7 @@ async def test_a_connection_for_which_no_file_is_left_is_told_to_try_another_nod
     response = await world.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
 
     assert response.startswith(b"HTTP/1.1 503")
-    assert b"try another node" in response
+    assert b"Try another node" in response
 
 
 async def test_a_stopped_server_gives_its_port_back(world: World) -> None:

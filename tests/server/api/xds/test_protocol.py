@@ -236,7 +236,7 @@ def test_number_of_subscribed_names_is_limited(protocol: Protocol) -> None:
 
     client.request(EDS, *(f"s{n}" for n in range(NAMES_MAX + 1)))
 
-    with pytest.raises(Overloaded, match="at most 50000"):
+    with pytest.raises(Overloaded, match="the limit is 50000"):
         client.serve()
 
 

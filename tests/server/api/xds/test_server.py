@@ -181,8 +181,8 @@ def test_a_refusal_is_counted_each_time_and_told_once(
 
     (line,) = [each.getMessage() for each in caplog.records if each.name == "waypost.api.xds"]
     assert line == (
-        "client 'c1 picky' refuses ClusterLoadAssignment of orders, and goes on with what it had: "
-        "no such locality"
+        "Client 'c1 picky' rejected the ClusterLoadAssignment update for orders and keeps its "
+        "previous configuration: no such locality"
     )
 
 
@@ -197,7 +197,7 @@ def test_a_host_name_is_told_once_and_left_out(
     stream.request(EDS, "orders")
 
     assert ports(stream.receive()) == set()
-    assert "orders: 1 of 1 instances have a host name, such as 'db.internal'" in caplog.text
+    assert "orders has 1 of 1 instances registered with a host name, such as 'db.internal'" in caplog.text
 
 
 def test_malformed_request_ends_the_stream(stream: Stream) -> None:
@@ -278,7 +278,7 @@ async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
         admit=lambda _: None,
         age_ms=AGE_UNKNOWN_MS,
     )
-    with pytest.raises(Unavailable, match="has not heard from a leader"):
+    with pytest.raises(Unavailable, match="no contact with a leader"):
         XdsStreams(cast("ReadView", reads)).begin(cast("Any", None))
 
 

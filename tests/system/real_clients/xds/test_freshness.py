@@ -38,7 +38,7 @@ def has_leader_contact(address: str) -> bool:
     try:
         return bool(version_received(address, ""))
     except grpc.RpcError as error:
-        if "has not heard from a leader yet" not in str(error):
+        if "no contact with a leader yet" not in str(error):
             raise
         return False
 

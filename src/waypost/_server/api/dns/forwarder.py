@@ -38,6 +38,7 @@ from waypost._server.api.dns.message import (
 
 _RECORD_TAIL: Final = struct.Struct("!HHIH")
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
+"""The data length of each address record type."""
 WAIT_S: Final = 2.0
 """The timeout per upstream server.
 

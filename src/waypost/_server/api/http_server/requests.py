@@ -95,8 +95,9 @@ def check_origin(request: Request) -> None:
     else:
         is_own = origin is None or urlsplit(origin).netloc == headers.get("host")
     if not is_own:
+        site_name = repr(origin[:100]) if origin else "another site"
         raise CrossSite(
-            f"A page from {(origin or 'another site')[:100]!r} may not modify this registry, "
+            f"A page from {site_name} may not modify this registry, "
             "because cross-origin writes are not allowed.",
             field="origin",
         )

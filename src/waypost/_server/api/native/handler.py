@@ -349,7 +349,7 @@ class RequestHandler:
                 self._list(frame_id, wire.decode_number(body) if body else 0)
             case wire.CHECKS:
                 service = validate_service(wire.decode_text(body))
-                self._require(kind, "see the checks of", service)
+                self._require(kind, "list the checks of", service)
                 send(wire.CHECKED, frame_id, wire.encode(checked_of(self._reads, service)))
             case wire.WATCH:
                 self._watches.begin(frame_id, wire.decode_watch(body), self._principal, self._reads)
