@@ -140,7 +140,8 @@ def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Pa
             b.kill()
             c.kill()
             page.wait_for_function(
-                "() => document.querySelector('#alarm').innerText.includes('Writes are unavailable')",
+                "() => document.querySelector('#alarm').innerText"
+                ".includes('Writes are unavailable')",
                 timeout=3_000,
             )
             expect(page.locator("#alarm")).to_contain_text("Restore b, c")

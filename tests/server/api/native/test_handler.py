@@ -50,7 +50,9 @@ async def test_a_write_before_the_hello_is_not_carried_out(world: World) -> None
 
     peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
 
-    assert (await peer.fault(0)).message == "The first frame must be HELLO. Complete the handshake before sending requests."
+    assert (
+        await peer.fault(0)
+    ).message == "The first frame must be HELLO. Complete the handshake before sending requests."
     assert await peer.receives_eof()
     assert world.node.revision == 0
 

@@ -129,7 +129,7 @@ class World:
         self.node.tick()
         if look:
             for connection in self.server.connections:
-                connection.look()
+                connection.check_idle()
         await self.idle()
 
     async def idle(self) -> None:

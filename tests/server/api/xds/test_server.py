@@ -197,7 +197,10 @@ def test_a_host_name_is_told_once_and_left_out(
     stream.request(EDS, "orders")
 
     assert ports(stream.receive()) == set()
-    assert "orders has 1 of 1 instances registered with a host name, such as 'db.internal'" in caplog.text
+    assert (
+        "orders has 1 of 1 instances registered with a host name, such as 'db.internal'"
+        in caplog.text
+    )
 
 
 def test_malformed_request_ends_the_stream(stream: Stream) -> None:

@@ -95,7 +95,7 @@ class CatalogView:
         fallback, because they may belong to containers.
         """
         reads = self._reads
-        written = self._written(name)
+        written = self._registered_name(name)
         if written:
             entry = reads.catalog.nodes.entries.get(written)
             if entry is not None and entry.address:
@@ -110,7 +110,7 @@ class CatalogView:
 
     def meta_of_node(self, name: str) -> Mapping[str, str]:
         """Return the metadata of a node."""
-        entry = self._reads.catalog.nodes.entries.get(self._written(name))
+        entry = self._reads.catalog.nodes.entries.get(self._registered_name(name))
         if entry is None or not entry.meta:
             return OWN_META if any(name == each.lower() for each in self._members()) else {}
         return entry.meta
@@ -150,7 +150,7 @@ class CatalogView:
             return {self._reads.name: self._address}
         return dict(servers)
 
-    def _written(self, name: str) -> str:
+    def _registered_name(self, name: str) -> str:
         """Return the node's name in its registered letter case, or "" if it is unknown."""
         return max(self._reads.catalog.nodes.spellings(name), default="")
 

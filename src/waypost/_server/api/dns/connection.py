@@ -33,17 +33,17 @@ class DnsConnection(asyncio.Protocol):
 
     def __init__(
         self,
-        all_of_them: "set[DnsConnection]",
+        connections: "set[DnsConnection]",
         answer: "Callable[[DnsConnection, bytes], None]",
         counts: DnsMetrics,
         files: Files,
     ) -> None:
-        self._all = all_of_them
+        self._all = connections
         self._files = files
         self._answer = answer
         self._counts = counts
         self._buffer = bytearray()
-        self._is_discarding = False
+        self._is_write_paused = False
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
         self.peer: tuple[Any, ...] = ()
@@ -56,7 +56,7 @@ class DnsConnection(asyncio.Protocol):
         elif not self._files.admit("dns"):
             self._transport.close()
         self._all.add(self)
-        self._await_more()
+        self._start_idle_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._timer.cancel()
@@ -68,11 +68,11 @@ class DnsConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Stop reading queries, because the client is not reading its replies."""
-        self._is_discarding = True
+        self._is_write_paused = True
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self._is_discarding = False
+        self._is_write_paused = False
         self._answer_all()
 
     def _answer_all(self) -> None:
@@ -82,7 +82,9 @@ class DnsConnection(asyncio.Protocol):
         data = self._buffer
         at = count = 0
         while (
-            count < BATCH and not self._is_discarding and (query := _query_at(data, at)) is not None
+            count < BATCH
+            and not self._is_write_paused
+            and (query := _query_at(data, at)) is not None
         ):
             if len(query) < HEADER.size:
                 self._counts.ignored += 1
@@ -94,8 +96,8 @@ class DnsConnection(asyncio.Protocol):
         del data[:at]
         if count:
             self._timer.cancel()
-            self._await_more()
-        if self._is_discarding or self._transport.is_closing():
+            self._start_idle_timer()
+        if self._is_write_paused or self._transport.is_closing():
             return
         if count == BATCH:
             self._transport.pause_reading()
@@ -112,7 +114,7 @@ class DnsConnection(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def _await_more(self) -> None:
+    def _start_idle_timer(self) -> None:
         # Abort instead of closing, because a client that is not reading would block the flush.
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self.abort)
 

@@ -80,12 +80,12 @@ class Datagrams:
         try:
             self._socket.setblocking(False)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
-            self._is_everywhere = sys.platform == "linux" and address[0] in ("0.0.0.0", "::")
+            self._is_wildcard = sys.platform == "linux" and address[0] in ("0.0.0.0", "::")
             if family == socket.AF_INET6:
                 self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, True)
-                if self._is_everywhere:
+                if self._is_wildcard:
                     self._socket.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVPKTINFO, True)
-            elif self._is_everywhere:
+            elif self._is_wildcard:
                 self._socket.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, True)
             self._socket.bind(address)
         except BaseException:
@@ -110,7 +110,7 @@ class Datagrams:
         source: Source = []
         for _ in range(BATCH):
             try:
-                if self._is_everywhere:
+                if self._is_wildcard:
                     data, ancillary, _, sender = self._socket.recvmsg(QUERY_BYTES_MAX, _ROOM)
                     source = _source(ancillary)
                 else:

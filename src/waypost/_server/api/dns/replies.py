@@ -170,12 +170,14 @@ class Replies:
         resolves the target and then calls ``with_alias``.
         """
         cached = self._cache[over_tcp].get(data[2:].lower())
-        if cached is None or not (cached.revision == self._known.revision or self._holds(cached)):
-            return self._reply_anew(data, over_tcp)
+        if cached is None or not (
+            cached.revision == self._known.revision or self._is_valid(cached)
+        ):
+            return self._build_reply(data, over_tcp)
         if cached.answer.is_negative and not self._zone.may_deny:
-            return self._reply_anew(data, over_tcp)
+            return self._build_reply(data, over_tcp)
         if data[cached.end - _TYPE_AND_CLASS :] != cached.rest:
-            return self._reply_anew(data, over_tcp)
+            return self._build_reply(data, over_tcp)
         return self._next(data, cached)
 
     def forget(self) -> None:
@@ -211,7 +213,7 @@ class Replies:
         answer = ZoneAnswer(NOERROR, items, is_cut=is_cut)
         return self._render(data, alias.question, answer, over_tcp=over_tcp)
 
-    def _holds(self, cached: _CachedReply) -> bool:
+    def _is_valid(self, cached: _CachedReply) -> bool:
         """Return True if a cached reply is still correct, or is stale but may still be served."""
         answer = cached.answer
         if answer.depends_on_all:
@@ -221,7 +223,7 @@ class Replies:
         cached.revision = self._known.revision
         return True
 
-    def _reply_anew(self, data: bytes, over_tcp: bool) -> bytes | Question | Alias | None:
+    def _build_reply(self, data: bytes, over_tcp: bool) -> bytes | Question | Alias | None:
         question = read_query(data)
         if question is None:
             return None
@@ -243,10 +245,10 @@ class Replies:
         if answer.considered > MANY:
             cached.good_until_s = self._now_s() + answer.considered * PATIENCE_S
         self._reshuffle(cached)
-        self._keep(data[2:].lower(), cached, over_tcp)
+        self._store(data[2:].lower(), cached, over_tcp)
         return self._next(data, cached)
 
-    def _keep(self, key: bytes, cached: _CachedReply, over_tcp: bool) -> None:
+    def _store(self, key: bytes, cached: _CachedReply, over_tcp: bool) -> None:
         before = self._cache[over_tcp].pop(key, None)
         if before is not None:
             self._cache_bytes -= before.size

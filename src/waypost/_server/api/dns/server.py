@@ -200,7 +200,7 @@ class DnsServer:
         """Resolve an external name upstream, or reply locally if forwarding is not allowed."""
         forwarder = self._forwarder
         question = about.question if isinstance(about, Alias) else about
-        if forwarder is None or not question.wants_recursion or not _is_near(sender[0]):
+        if forwarder is None or not question.wants_recursion or not _may_forward_for(sender[0]):
             if isinstance(about, Alias):
                 send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
             else:
@@ -243,7 +243,7 @@ class DnsServer:
         )
 
 
-def _is_near(host: str) -> bool:
+def _may_forward_for(host: str) -> bool:
     """Return True if the client has a non-public address and may therefore use forwarding."""
     address = ipaddress.ip_address(host.partition("%")[0])
     return address.is_private or address.is_loopback or address.is_link_local

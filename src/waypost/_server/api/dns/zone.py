@@ -215,18 +215,20 @@ class Zone:
                 return self._node(question, name)
             case OfAddress(address):
                 items = self._addresses(question, {address: 1.0}, self._settings.ttl_s)
-                return self._some(question, items)
+                return self._positive(question, items)
             case OfServer():
                 own = {} if self.own_address is None else {self.own_address: 1.0}
-                return self._some(question, self._addresses(question, own, self._settings.ttl_s))
+                return self._positive(
+                    question, self._addresses(question, own, self._settings.ttl_s)
+                )
             case Apex():
                 return self._apex(question)
             case Branch():
-                return self._none(question, NOERROR)
+                return self._negative(question, NOERROR)
             case Reverse(address):
                 return self._reverse(question, address)
             case Nothing() | ForeignName():
-                return self._none(question, NXDOMAIN)
+                return self._negative(question, NXDOMAIN)
 
     # Services
 
@@ -239,26 +241,26 @@ class Zone:
         else:
             if any(map(self._known.hides, names)):
                 return ZoneAnswer(REFUSED, is_ours=False)
-            return self._none(question, NXDOMAIN, services=names)
-        records = self._some_of(_usable(registered.values(), candidate.tag))
+            return self._negative(question, NXDOMAIN, services=names)
+        records = self._limit_records(_usable(registered.values(), candidate.tag))
         if records:
-            answer = self._found(
+            answer = self._service_answer(
                 question, records, self._settings.ttl_of(records[0].instance.service)
             )
         else:
-            answer = self._none(question, NXDOMAIN)
+            answer = self._negative(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
 
-    def _some_of(self, records: list[Record]) -> list[Record]:
+    def _limit_records(self, records: list[Record]) -> list[Record]:
         """Return at most ``RECORDS_MAX`` records, starting at a random position."""
         if len(records) <= RECORDS_MAX:
             return records
         start = int(self._random() * len(records))
         return [*records[start:], *records[:start]][:RECORDS_MAX]
 
-    def _found(self, question: Question, records: list[Record], ttl_s: int) -> ZoneAnswer:
+    def _service_answer(self, question: Question, records: list[Record], ttl_s: int) -> ZoneAnswer:
         if question.kind == SRV:
-            return self._some(question, self._places(question, records, ttl_s))
+            return self._positive(question, self._srv_records(question, records, ttl_s))
         shares: dict[bytes, float] = {}
         aliases: dict[bytes, float] = {}
         for record in records:
@@ -269,16 +271,16 @@ class Zone:
                 name = write_name(host)
                 aliases[name] = aliases.get(name, 0) + _share(record)
         if shares:
-            return self._some(question, self._addresses(question, shares, ttl_s))
+            return self._positive(question, self._addresses(question, shares, ttl_s))
         if question.kind not in (A, message.AAAA, CNAME, ANY):
             aliases = {}
         items = tuple(
             DnsRecord(write_record(TO_QUESTION, CNAME, ttl_s, name), weight=share)
             for name, share in aliases.items()
         )
-        return self._some(question, items, takes_one=True)
+        return self._positive(question, items, takes_one=True)
 
-    def _places(
+    def _srv_records(
         self, question: Question, records: list[Record], ttl_s: int
     ) -> tuple[DnsRecord, ...]:
         """Build an SRV record for each instance, with its address as an additional record."""
@@ -325,7 +327,7 @@ class Zone:
                 )
         return tuple(items)
 
-    def _some(
+    def _positive(
         self,
         question: Question,
         items: tuple[DnsRecord, ...],
@@ -334,10 +336,10 @@ class Zone:
         takes_one: bool = False,
     ) -> ZoneAnswer:
         if not items:
-            return self._none(question, NOERROR, depends_on_all=depends_on_all)
+            return self._negative(question, NOERROR, depends_on_all=depends_on_all)
         return ZoneAnswer(NOERROR, items, depends_on_all=depends_on_all, takes_one=takes_one)
 
-    def _none(
+    def _negative(
         self,
         question: Question,
         code: int,
@@ -369,7 +371,7 @@ class Zone:
                 kind = A if len(self.own_address) == 4 else message.AAAA
                 glue = write_record(name_server, kind, ttl_s, self.own_address)
             items += (DnsRecord(write_record(TO_QUESTION, NS, ttl_s, name_server), glue),)
-        return self._some(question, items, depends_on_all=True)
+        return self._positive(question, items, depends_on_all=True)
 
     def _soa(self, owner: bytes) -> bytes:
         """Encode the SOA record. Its serial is the revision, which may wrap (RFC 1982)."""
@@ -382,7 +384,7 @@ class Zone:
         hosts = map(read_host, self._known.hosts_of_node(name))
         shares = {host: 1.0 for host in hosts if isinstance(host, bytes)}
         if not shares:
-            return self._none(question, NXDOMAIN, depends_on_all=True)
+            return self._negative(question, NXDOMAIN, depends_on_all=True)
         ttl_s = self._settings.ttl_s
         items = self._addresses(question, shares, ttl_s)
         texts = [
@@ -392,7 +394,7 @@ class Zone:
         if question.kind in (TXT, ANY):
             items += tuple(map(DnsRecord, texts))
             texts = []
-        answer = self._some(question, items, depends_on_all=True)
+        answer = self._positive(question, items, depends_on_all=True)
         return msgspec.structs.replace(answer, extras=tuple(texts)) if items else answer
 
     def _reverse(self, question: Question, address: bytes) -> ZoneAnswer | None:
@@ -416,7 +418,7 @@ class Zone:
                 for name in names
                 if name
             )
-        return self._some(question, items, depends_on_all=True)
+        return self._positive(question, items, depends_on_all=True)
 
 
 def _usable(records: Iterable[Record], tag: str) -> list[Record]:

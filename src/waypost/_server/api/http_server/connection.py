@@ -80,7 +80,7 @@ class HttpConnection(asyncio.Protocol):
         """The pending requests, in order. Only the first is being handled."""
         self._is_discarding = False
         """True if the connection is closing and further input is discarded."""
-        self._lingers_for = LINGER_BYTES
+        self._linger_bytes_left = LINGER_BYTES
         self._drained: asyncio.Future[None] | None = None
         self._idle_since_s = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
@@ -106,7 +106,7 @@ class HttpConnection(asyncio.Protocol):
                 self._refuse(429, error.message)
                 return
         self._server.connections.add(self)
-        self._timer = self._loop.call_later(self._server.idle_s, self._look)
+        self._timer = self._loop.call_later(self._server.idle_s, self._check_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._is_discarding = True
@@ -128,13 +128,13 @@ class HttpConnection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _look(self) -> None:
+    def _check_idle(self) -> None:
         """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = self._server.idle_s
         if not self._exchanges:
             left_s += self._idle_since_s - self._loop.time()
         if left_s > 0:
-            self._timer = self._loop.call_later(left_s, self._look)
+            self._timer = self._loop.call_later(left_s, self._check_idle)
         elif self._transport is not None:
             self._transport.close()
 
@@ -142,8 +142,8 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._is_discarding:
-            self._lingers_for -= len(data)
-            if self._lingers_for < 0:
+            self._linger_bytes_left -= len(data)
+            if self._linger_bytes_left < 0:
                 self.abort()
             return
         was_in_request, read = self._is_in_request, len(self._exchanges)
@@ -192,7 +192,7 @@ class HttpConnection(asyncio.Protocol):
             exchange = Exchange(self, {**scope, **self._common}, keeps=True)
             exchange.complete()
             self._exchanges.append(exchange)
-            self._go_on_after(response)
+            self._process_after(response)
         return response is not None
 
     def on_message_begin(self) -> None:
@@ -213,7 +213,7 @@ class HttpConnection(asyncio.Protocol):
         self._reading = exchange
         self._exchanges.append(exchange)
         if exchange.has_body:
-            self._go_on()
+            self._process_pending()
 
     def on_body(self, body: bytes) -> None:
         if self._reading is not None:
@@ -223,7 +223,7 @@ class HttpConnection(asyncio.Protocol):
         if self._reading is not None:
             self._reading.complete()
         self._reading, self._is_in_request = None, False
-        self._go_on()
+        self._process_pending()
 
     def _replay(self, rest: bytes) -> None:
         """Parse a request again without its ``Upgrade`` header.
@@ -262,7 +262,7 @@ class HttpConnection(asyncio.Protocol):
             **self._common,
         }
 
-    def _go_on(self) -> None:
+    def _process_pending(self) -> None:
         """Handle pending requests in order until one of them has to wait.
 
         Nothing is handled while the write buffer is full, because responses would accumulate in
@@ -281,11 +281,11 @@ class HttpConnection(asyncio.Protocol):
             if isinstance(response, BufferedResponse):
                 exchange.respond(response)
             else:
-                self._go_on_after(response)
+                self._process_after(response)
         if len(self._exchanges) > 1:
             self.pause_reading()
 
-    def _go_on_after(self, future: "asyncio.Future[None]") -> None:
+    def _process_after(self, future: "asyncio.Future[None]") -> None:
         """Suspend the first pending request until the future returned by its API is done."""
         exchange = self._exchanges[0]
         exchange.task = exchange.scope["awaited"] = future
@@ -295,7 +295,7 @@ class HttpConnection(asyncio.Protocol):
     def _end_wait(self, _: object) -> None:
         self._exchanges[0].task = None
         self.resume_reading()
-        self._go_on()
+        self._process_pending()
 
     async def _respond(self, exchange: Exchange) -> None:
         try:
@@ -330,7 +330,7 @@ class HttpConnection(asyncio.Protocol):
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
         self._drained = None
-        self._go_on()
+        self._process_pending()
         if len(self._exchanges) < 2:
             self.resume_reading()
 
@@ -350,9 +350,11 @@ class HttpConnection(asyncio.Protocol):
             self._end()
             return
         self._idle_since_s = self._loop.time()
-        if exchange.task is not None:  # Without a task, the loop in _go_on continues by itself.
+        if (
+            exchange.task is not None
+        ):  # Without a task, the loop in _process_pending continues by itself.
             self.resume_reading()
-            self._go_on()
+            self._process_pending()
 
     def _refuse(self, status: int, why: str) -> None:
         """Send a plain-text error unless a request is pending, then close the connection."""

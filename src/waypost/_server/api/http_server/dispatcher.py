@@ -22,7 +22,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
 
 AnyApi = HttpApi[Any]
-_FOR_EVERYBODY: Final = ("/healthz", "/readyz")
+_HEALTH_PATHS: Final = ("/healthz", "/readyz")
 SEEN_MAX: Final = 2_048
 """The maximum number of cached per-identity API copies.
 
@@ -56,7 +56,7 @@ class ApiDispatcher:
         """The requests in progress, each with its principal and that principal's grants at the
         start of the request.
         """
-        self._seen: dict[tuple[str, AnyApi], AnyApi] = {}
+        self._filtered: dict[tuple[str, AnyApi], AnyApi] = {}
         """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
         self.mode: AuthMode = "open"
 
@@ -66,7 +66,7 @@ class ApiDispatcher:
             if self.mode == "open":
                 self._hosts.check(scope)
                 return self._api_for(scope).at_once(scope)
-            if scope["method"] != "GET" or scope["path"] in _FOR_EVERYBODY:
+            if scope["method"] != "GET" or scope["path"] in _HEALTH_PATHS:
                 return None
             if self._api_for(scope).has_login:
                 return None
@@ -105,7 +105,7 @@ class ApiDispatcher:
             if principal is not None:
                 await self._handle_as_principal(principal, scope, receive, send)
             elif self.mode == "enforced":
-                await self._one_word(scope["path"])(scope, receive, send)
+                await self._health_response(scope["path"])(scope, receive, send)
             else:
                 await api(scope, receive, send)
         finally:
@@ -114,7 +114,7 @@ class ApiDispatcher:
     def _principal_of(self, scope: Scope, token_hashes: Sequence[bytes] = ()) -> Principal | None:
         """Authenticate a request and return its principal, or raise the error that rejects it."""
         principal: Principal | None = scope.get("operator")
-        if principal is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
+        if principal is None and self.mode != "open" and scope["path"] not in _HEALTH_PATHS:
             headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
             client_info: ClientInfo = scope["client_info"]
             client_info.address, client_info.is_exposed = scope["client"][0], scope["is_exposed"]
@@ -154,7 +154,7 @@ class ApiDispatcher:
             if usage is not None:
                 usage.give_back(UNFINISHED, taken)
 
-    def _one_word(self, path: str) -> PlainTextResponse:
+    def _health_response(self, path: str) -> PlainTextResponse:
         """Return a one-word health check response.
 
         Kubelets send no token, so the response must not reveal any details.
@@ -169,17 +169,17 @@ class ApiDispatcher:
         if principal is None or principal.identity.grants.admin:
             return api
         key = principal.identity.name, api
-        seen = self._seen.get(key)
-        if seen is None:
-            if len(self._seen) >= SEEN_MAX:
-                self._seen.clear()
-            seen = self._seen[key] = api.filtered_for(self._registry.view(principal))
-        return seen
+        filtered = self._filtered.get(key)
+        if filtered is None:
+            if len(self._filtered) >= SEEN_MAX:
+                self._filtered.clear()
+            filtered = self._filtered[key] = api.filtered_for(self._registry.view(principal))
+        return filtered
 
     def set_auth_mode(self, mode: AuthMode) -> None:
         """Apply a mode or identity change, canceling the requests whose access has changed."""
         self.mode = mode
-        self._seen.clear()
+        self._filtered.clear()
         for task, (principal, grants) in self._requests.items():
             try:
                 if principal is not None:

@@ -24,7 +24,7 @@ BODY_BYTES_HELD: Final = 65_536
 
 Typical bodies are smaller and are passed to the application whole.
 """
-_OF_BODIES: Final = (b"content-length", b"transfer-encoding")
+_BODY_HEADERS: Final = (b"content-length", b"transfer-encoding")
 _NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
 _STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
 
@@ -33,8 +33,20 @@ class Exchange:
     """One request and its response, providing the ASGI ``receive`` and ``send`` callables."""
 
     __slots__ = (
-        "_body", "_body_size", "_connection", "_has_all", "_has_delivered_body", "_is_chunked",
-        "_is_gone", "_news", "_start", "_wants_100", "has_body", "is_over", "keeps", "scope",
+        "_body",
+        "_body_size",
+        "_connection",
+        "_has_all",
+        "_has_delivered_body",
+        "_is_chunked",
+        "_is_gone",
+        "_start",
+        "_waiter",
+        "_wants_100",
+        "has_body",
+        "is_over",
+        "keeps",
+        "scope",
         "task",
     )  # fmt: skip
 
@@ -42,7 +54,7 @@ class Exchange:
         self.scope = scope
         self.keeps = keeps
         """True if the connection stays open after the response."""
-        self.has_body = not dict(scope["headers"]).keys().isdisjoint(_OF_BODIES)
+        self.has_body = not dict(scope["headers"]).keys().isdisjoint(_BODY_HEADERS)
         self.is_over = False
         self.task: asyncio.Future[None] | None = None
         """The task that handles the request, or the future that the request is waiting for."""
@@ -51,7 +63,7 @@ class Exchange:
         self._body_size = 0
         self._has_all = self._has_delivered_body = False
         self._is_gone = False
-        self._news: asyncio.Future[None] | None = None
+        self._waiter: asyncio.Future[None] | None = None
         self._wants_100 = (b"expect", b"100-continue") in scope["headers"]
         self._start: Message | None = None
         self._is_chunked = False
@@ -88,13 +100,13 @@ class Exchange:
                 if not self._has_all:
                     self._connection.resume_reading()
                 return {"type": "http.request", "body": body, "more_body": not self._has_all}
-            self._news = asyncio.get_running_loop().create_future()
-            await self._news
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
         return {"type": "http.disconnect"}
 
     def _wake(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     # Response
 
@@ -163,7 +175,7 @@ def _framed(
         headers.append((b"connection", b"close"))
     elif http_version == "1.0":
         headers.append((b"connection", b"keep-alive"))
-    return _written(status, headers), keeps, is_chunked
+    return _encode_head(status, headers), keeps, is_chunked
 
 
 class _Names(dict[bytes, bytes]):
@@ -192,10 +204,10 @@ def head_of_repeated(response: BufferedResponse) -> bytes:
 
 def head_of(status: int, headers: Iterable[Header]) -> bytes:
     """Encode a response head with the given headers and the current date."""
-    return _written(status, headers) + _date(int(time.time()))
+    return _encode_head(status, headers) + _date(int(time.time()))
 
 
-def _written(status: int, headers: Iterable[Header]) -> bytes:
+def _encode_head(status: int, headers: Iterable[Header]) -> bytes:
     """Encode the status line and headers, without the Date header and the final blank line."""
     lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
     # Replace CR, LF and NUL, so that a value echoed from the request cannot inject headers.

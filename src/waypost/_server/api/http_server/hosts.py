@@ -49,7 +49,7 @@ class Hosts:
         self._names = frozenset(map(_bare, names))
         self._ends = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
         self._refused: set[bytes] = set()
-        self._is_known = functools.lru_cache(_CACHE_MAX)(self._judge)
+        self._is_known = functools.lru_cache(_CACHE_MAX)(self._is_allowed)
 
     def check(self, scope: Scope) -> None:
         """Raise ``UnknownHost`` if the request's Host header is not allowed.
@@ -60,7 +60,7 @@ class Hosts:
             if name == b"host" and not self._is_known(value):
                 raise self._refusal(value)
 
-    def _judge(self, host: bytes) -> bool:
+    def _is_allowed(self, host: bytes) -> bool:
         name = _bare(host.decode("latin-1"))
         return name in self._names or name.endswith(self._ends) or not _is_public(name)
 

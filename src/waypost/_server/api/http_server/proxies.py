@@ -8,7 +8,7 @@ from starlette.types import Scope
 
 from waypost._protocol.ip import read_address
 
-_OF_PROXIES: Final = (b"forwarded", b"x-forwarded-for", b"via")
+_PROXY_HEADERS: Final = (b"forwarded", b"x-forwarded-for", b"via")
 
 
 class Proxies:
@@ -19,7 +19,7 @@ class Proxies:
 
     def as_sent(self, scope: Scope) -> Scope:
         """Return the scope with the original client's address and scheme if a proxy is trusted."""
-        if not self._has(scope["client"][0]):
+        if not self._is_trusted(scope["client"][0]):
             return scope
         is_tls = _values(scope, b"x-forwarded-proto")[-1:] == ["https"]
         if is_tls:
@@ -27,7 +27,7 @@ class Proxies:
         hops = _values(scope, b"x-forwarded-for")
         # Each proxy appends one address. Use the last address that is not a trusted proxy, because
         # the client may have forged the earlier entries.
-        while len(hops) > 1 and self._has(hops[-1]):
+        while len(hops) > 1 and self._is_trusted(hops[-1]):
             hops.pop()
         client = read_address(hops[-1]) if hops else None
         if client is None or client.is_loopback:  # Don't trust another machine's loopback.
@@ -35,11 +35,11 @@ class Proxies:
         return {
             **scope,
             "client": (str(client), 0),
-            "headers": [each for each in scope["headers"] if each[0] not in _OF_PROXIES],
+            "headers": [each for each in scope["headers"] if each[0] not in _PROXY_HEADERS],
             "is_exposed": not is_tls,
         }
 
-    def _has(self, host: str) -> bool:
+    def _is_trusted(self, host: str) -> bool:
         address = read_address(host)
         return address is not None and any(address in network for network in self.networks)
 

@@ -18,7 +18,7 @@ _REPEATED_MAX: Final = 1_024
 
 Clients choose the keys, so the cache is cleared when it is full.
 """
-_OF_CONNECTION: Final = ("client", "server", "client_info", "is_exposed", "operator")
+_CONNECTION_KEYS: Final = ("client", "server", "client_info", "is_exposed", "operator")
 """Scope entries that are not cached, because a different client may send the same bytes."""
 _HEAD_END: Final = b"\r\n\r\n"
 
@@ -37,5 +37,5 @@ class RepeatedRequests:
             if len(self._scopes) >= _REPEATED_MAX:
                 self._scopes.clear()
             self._scopes[data] = {
-                name: value for name, value in scope.items() if name not in _OF_CONNECTION
+                name: value for name, value in scope.items() if name not in _CONNECTION_KEYS
             }

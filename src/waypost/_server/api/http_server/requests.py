@@ -41,7 +41,7 @@ It is enough for the largest body at 1 Mbit/s, and limits how long a slow client
 
 _RELAYED: Final = ("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER)
 """Headers that mark a request as relayed by a proxy, a browser or a health check."""
-_OF_BROWSERS: Final = frozenset((b"origin", b"sec-fetch-site"))
+_BROWSER_HEADERS: Final = frozenset((b"origin", b"sec-fetch-site"))
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _TYPE = TypeVar("_TYPE")
@@ -85,7 +85,7 @@ def check_origin(request: Request) -> None:
     is preferred, because it also works behind a proxy that rewrites the host. ``Origin`` is the
     fallback (Fetch standard, section 3.1; W3C Fetch Metadata, section 2.4).
     """
-    if _OF_BROWSERS.isdisjoint(dict(request.scope["headers"])):
+    if _BROWSER_HEADERS.isdisjoint(dict(request.scope["headers"])):
         return
     headers = request.headers
     origin = headers.get("origin")

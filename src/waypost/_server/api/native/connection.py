@@ -73,9 +73,9 @@ class NativeConnection(asyncio.Protocol):
         "_outbox",
         "_reader",
         "_server",
-        "_under_way",
         "_unfinished_bytes",
         "_unsent",
+        "_writes_in_flight",
         "client_info",
         "echoed",
         "is_going_away",
@@ -92,7 +92,7 @@ class NativeConnection(asyncio.Protocol):
         self._handler = RequestHandler(self, node, registry)
         self._held_back: list[Frame] = []
         """The frames that arrived while reading was paused, in order."""
-        self._under_way = 0
+        self._writes_in_flight = 0
         self._is_open = False
         self._is_leaving = False
         self._is_reading = True
@@ -157,11 +157,11 @@ class NativeConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         """Stop reading requests, because the client is not reading its responses."""
         self.is_slow = True
-        self._reconsider_reading()
+        self._update_reading()
 
     def resume_writing(self) -> None:
         self.is_slow = False
-        self._reconsider_reading()
+        self._update_reading()
         self._handler.catch_up()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
@@ -182,7 +182,7 @@ class NativeConnection(asyncio.Protocol):
     # Receiving
 
     def _take(self, frames: list[Frame]) -> None:
-        if not self._handler.is_handshake_done and self._is_no_client(frames):
+        if not self._handler.is_handshake_done and self._divert_first_frames(frames):
             return
         self._is_pipelining = len(frames) > 1
         coming = iter(frames)
@@ -195,7 +195,7 @@ class NativeConnection(asyncio.Protocol):
         except ProtocolViolation as violation:
             self.hang_up(violation)
 
-    def _is_no_client(self, frames: list[Frame]) -> bool:
+    def _divert_first_frames(self, frames: list[Frame]) -> bool:
         """Return True if the first frames were rejected or came from a peer instead of a client."""
         first_bytes = len(frames[0][2]) if frames else self._reader.unfinished_bytes
         if first_bytes > HANDSHAKE_BYTES_MAX:
@@ -205,9 +205,9 @@ class NativeConnection(asyncio.Protocol):
                 )
             )
             return True
-        return bool(frames) and (self._is_of_a_node(frames) or self._is_one_too_many())
+        return bool(frames) and (self._hand_over_peer(frames) or self._reject_if_full())
 
-    def _is_of_a_node(self, frames: list[Frame]) -> bool:
+    def _hand_over_peer(self, frames: list[Frame]) -> bool:
         """Hand the first frame to the peer transport and return True if another node sent it."""
         peers, transport = self._node.peers, self.transport
         if peers is None or transport is None:
@@ -229,7 +229,7 @@ class NativeConnection(asyncio.Protocol):
             return True
         return False
 
-    def _is_one_too_many(self) -> bool:
+    def _reject_if_full(self) -> bool:
         """Close the connection and return True if the node is short of file descriptors.
 
         The check is delayed until the first frame has arrived or the connection has been idle for a
@@ -245,11 +245,11 @@ class NativeConnection(asyncio.Protocol):
         return True
 
     @property
-    def _is_choked(self) -> bool:
-        return self.is_slow or self._under_way > WRITES_UNDER_WAY_MAX
+    def _needs_backpressure(self) -> bool:
+        return self.is_slow or self._writes_in_flight > WRITES_UNDER_WAY_MAX
 
-    def _reconsider_reading(self) -> None:
-        if self._is_choked:
+    def _update_reading(self) -> None:
+        if self._needs_backpressure:
             if self._is_reading and self.transport is not None:
                 self._is_reading = False
                 self.transport.pause_reading()
@@ -261,7 +261,7 @@ class NativeConnection(asyncio.Protocol):
 
     def _resume(self) -> None:
         self._is_resuming = False
-        if self.transport is None or self._is_choked:
+        if self.transport is None or self._needs_backpressure:
             return
         self._is_reading = True
         self.transport.resume_reading()
@@ -270,32 +270,32 @@ class NativeConnection(asyncio.Protocol):
 
     def write_began(self) -> None:
         """Count a new in-flight write, and pause reading if there are too many."""
-        self._under_way += 1
-        if self._under_way > WRITES_UNDER_WAY_MAX:
-            self._reconsider_reading()
+        self._writes_in_flight += 1
+        if self._writes_in_flight > WRITES_UNDER_WAY_MAX:
+            self._update_reading()
 
     def write_ended(self) -> None:
         """Count a finished write, and resume reading if possible."""
-        self._under_way -= 1
-        assert self._under_way >= 0, "A write must complete only once."
+        self._writes_in_flight -= 1
+        assert self._writes_in_flight >= 0, "A write must complete only once."
         if not self._is_reading:
-            self._reconsider_reading()
+            self._update_reading()
 
     # Liveness
 
     def ping(self, ping_id: int = 0) -> None:
         """Send a PING frame if the handshake is done."""
-        self._excuse()
+        self._extend_idle_deadline()
         if self._handler.is_handshake_done:
             self.send(wire.PING, ping_id)
 
-    def look(self) -> None:
+    def check_idle(self) -> None:
         """Ping the client if it is idle, and abort the connection if it appears to be half-open.
 
         A connection with a session stays open until the session's lease expires.
         """
         if not self._handler.is_handshake_done:
-            if self._is_one_too_many():
+            if self._reject_if_full():
                 return
             try:
                 # A peer would have sent its first frame by now, so this must be a client.
@@ -305,7 +305,7 @@ class NativeConnection(asyncio.Protocol):
             if self._node.clock() - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
                 self.abort()
                 return
-        self._excuse()
+        self._extend_idle_deadline()
         silent_ns = self._node.clock() - self.last_contact_ns
         if silent_ns > wire.DEADLINE_MS * 1_000_000 and not self._handler.session:
             log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
@@ -313,7 +313,7 @@ class NativeConnection(asyncio.Protocol):
         elif silent_ns > SILENT_MS * 1_000_000:
             self.ping()
 
-    def _excuse(self) -> None:
+    def _extend_idle_deadline(self) -> None:
         """Keep the client from timing out while this node has paused reading.
 
         A slow client only counts as alive if the write buffer is shrinking.

@@ -88,7 +88,7 @@ _LISTED_AT_ONCE: Final = 2_000
 """Above this number of instances, the service list is built in a task that yields to the event
 loop, so that other requests are not delayed.
 """
-_ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
+_PER_SERVICE_REQUESTS: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
 """Request kinds that are authorized per service, after their body has been decoded."""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -282,7 +282,9 @@ class RequestHandler:
             elif isinstance(command, RegisterChecked):
                 is_registering = True
                 validate_checks(command.checks)
-                checks = self._registry.checks_from(self._seen_as, command.checks, self._principal)
+                checks = self._registry.checks_from(
+                    self._client_address, command.checks, self._principal
+                )
                 checked = RegisterChecked(self._registration(command.register), checks)
                 commands[place] = with_new_incarnation(catalog, checked)
             elif isinstance(command, CheckCommand):
@@ -290,7 +292,7 @@ class RequestHandler:
                 validate_check_command(command)
                 commands[place] = self._check_command(command)
             else:
-                commands[place] = _of_service(command)
+                commands[place] = _with_canonical_service(command)
                 validate_instance_id(command.id)
                 if isinstance(command, SetHealth):
                     is_registering = True
@@ -317,11 +319,13 @@ class RequestHandler:
     def _check_command(self, command: CheckCommand) -> CheckCommand:
         """Return a check command with its canonical service name and the check's origin set."""
         if isinstance(command, PutCheck):
-            (check,) = self._registry.checks_from(self._seen_as, (command.check,), self._principal)
+            (check,) = self._registry.checks_from(
+                self._client_address, (command.check,), self._principal
+            )
             command = replace(command, check=check)
         if isinstance(command, PutNode | DropNode) or not command.service:
             return command
-        return _of_service(command)
+        return _with_canonical_service(command)
 
     # Other requests
 
@@ -332,7 +336,7 @@ class RequestHandler:
 
     def _request(self, kind: int, frame_id: int, body: bytes) -> None:
         send = self._connection.send
-        if kind not in _ABOUT_A_SERVICE:
+        if kind not in _PER_SERVICE_REQUESTS:
             self._require(kind, f"send a request of kind {kind}")
         match kind:
             case wire.PONG:
@@ -363,7 +367,7 @@ class RequestHandler:
                 self._watches.on_choice(frame_id, body)
             case wire.INSPECT:
                 inspect = wire.decode_inspect(body)
-                self._later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
+                self._respond_later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.CLUSTER:
@@ -372,15 +376,15 @@ class RequestHandler:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.BACKUP:
                 what = wire.decode_text(body)
-                self._later(frame_id, wire.PIECE, lambda: self._backup.read(what))
+                self._respond_later(frame_id, wire.PIECE, lambda: self._backup.read(what))
             case wire.ACCESS:
                 access = wire.decode_access_request(body)
-                self._later(
+                self._respond_later(
                     frame_id, wire.ALLOWED, lambda: self._registry.identities.handle(access)
                 )
             case wire.AUDIT | wire.SIGHTINGS:
                 ago_ms = wire.decode_number(body)
-                self._later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
+                self._respond_later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
             case wire.STATUS:
                 send(wire.STATE, frame_id, wire.encode(self._registry.status(self._principal)))
             case wire.CERTIFICATE:
@@ -467,13 +471,15 @@ class RequestHandler:
 
     def _invited(self, frame_id: int, invited: peer_frames.Invited) -> None:
         """Handle a request to join the cluster. The response contains the cluster secret."""
-        peers, address = self._node.peers, self._seen_as
+        peers, address = self._node.peers, self._client_address
         if peers is None or not self._connection.is_tls or self._tasks:
             raise ProtocolViolation(
                 "An invite must be sent over TLS to a node with a data directory, with no "
                 "other request in progress."
             )
-        self._later(frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address))
+        self._respond_later(
+            frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address)
+        )
 
     def _cluster(self, frame_id: int, request: wire.ClusterRequest) -> None:
         is_admin = self._principal is not None and self._principal.identity.grants.admin
@@ -484,7 +490,7 @@ class RequestHandler:
                 self._connection.client_info.note(
                     f"cluster-{request.operation}", request.name or request.engine
                 )
-        self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(request))
+        self._respond_later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(request))
 
     def _certificate(self, body: bytes) -> bytes:
         """Return the registry's certificate, or sign a client certificate if ``body`` has a CSR.
@@ -631,12 +637,14 @@ class RequestHandler:
             self._connection.send(wire.RESOLVED, frame_id, reads.resolve_encoded(request))
         else:
             reads.catalog.service(service)  # Raise Denied now instead of after the wait.
-            self._later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
+            self._respond_later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
 
     def _list(self, frame_id: int, min_revision: int) -> None:
         reads = self._reads
         if reads.catalog.services.instance_count > _LISTED_AT_ONCE or min_revision > reads.revision:
-            self._later(frame_id, wire.SERVICES, lambda: self._reads.list_from(min_revision))
+            self._respond_later(
+                frame_id, wire.SERVICES, lambda: self._reads.list_from(min_revision)
+            )
         else:
             self._connection.send(wire.SERVICES, frame_id, wire.encode(reads.services()))
 
@@ -653,28 +661,28 @@ class RequestHandler:
                 field="deadline",
             )
         registry = self._registry
-        self._later(
+        self._respond_later(
             frame_id,
             wire.DRAINED,
             lambda: registry.drain(service, drain.id, drain.deadline_ms, drain.incarnation),
         )
 
     def _verify(self, frame_id: int, verify: wire.Verify) -> None:
-        registry, seen_as = self._registry, self._seen_as
+        registry, client_address = self._registry, self._client_address
         service = validate_service(verify.service)
         self._require(wire.VERIFY, "verify", service)
-        self._later(
+        self._respond_later(
             frame_id,
             wire.VERIFIED,
-            lambda: registry.verify(service, verify.id, seen_as),
+            lambda: registry.verify(service, verify.id, client_address),
         )
 
     @property
-    def _seen_as(self) -> str:
+    def _client_address(self) -> str:
         """The client's IP address."""
         return self._connection.client_info.address
 
-    def _later(
+    def _respond_later(
         self, frame_id: int, kind: int, work: Callable[[], Coroutine[Any, Any, object]]
     ) -> None:
         if len(self._tasks) >= TASKS_MAX:
@@ -701,7 +709,7 @@ class RequestHandler:
 _Command = TypeVar("_Command", bound=Deregister | SetHealth | PutCheck | DropCheck | ReportCheck)
 
 
-def _of_service(command: _Command) -> _Command:
+def _with_canonical_service(command: _Command) -> _Command:
     """Return the command with its service name in canonical form."""
     service = validate_service(command.service)
     if service == command.service:

@@ -19,7 +19,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
 
-_LOOK_S: Final = 1.0
+_IDLE_CHECK_S: Final = 1.0
 """The interval between idle checks.
 
 It is short compared with ``wire.DEADLINE_MS``, so dead connections are closed close to their
@@ -51,7 +51,7 @@ _STEP_S: Final = 0.25
 """How long shutdown waits for a client to disconnect before notifying the next batch, so that
 unresponsive clients do not hold up the rest.
 """
-_STEPS_ALONE_MAX: Final = 8
+_IDLE_STEPS_MAX: Final = 8
 """Shutdown stops waiting after this many consecutive steps (2 s) without a disconnect, because the
 remaining clients are unlikely to move.
 """
@@ -74,7 +74,7 @@ class NativeServer:
         """The connections that were asked to move in each of the recent rebalancing rounds."""
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None
-        self._watchman: asyncio.Task[None] | None = None
+        self._idle_checker: asyncio.Task[None] | None = None
 
     @property
     def connections(self) -> list[NativeConnection]:
@@ -94,7 +94,7 @@ class NativeServer:
         port.enter(self._enter)
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
-        self._watchman = loop.create_task(self._watch_the_silent())
+        self._idle_checker = loop.create_task(self._check_idle_connections())
         return address
 
     def _reconsider_all(self) -> None:
@@ -137,10 +137,10 @@ class NativeServer:
     async def stop(self) -> None:
         """Move the clients to other nodes if possible, then close all connections."""
         self._is_stopping = True
-        if self._watchman is not None:
-            self._watchman.cancel()
+        if self._idle_checker is not None:
+            self._idle_checker.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await self._watchman
+                await self._idle_checker
         self.shut()
         peers = self._node.peers
         self._to_notify = self.connections
@@ -163,7 +163,7 @@ class NativeServer:
         loop = asyncio.get_running_loop()
         end, alone = loop.time() + _LEAVING_S_MAX, 0
         self._send_going(LEAVING_MAX)
-        while self._connections and alone < _STEPS_ALONE_MAX and loop.time() < end:
+        while self._connections and alone < _IDLE_STEPS_MAX and loop.time() < end:
             before = len(self._connections)
             await self._until_left(_STEP_S)
             alone = alone + 1 if len(self._connections) == before and not self._to_notify else 0
@@ -202,13 +202,13 @@ class NativeServer:
                 async with asyncio.timeout(at_most_s):
                     await self._all_left.wait()
 
-    async def _watch_the_silent(self) -> None:
+    async def _check_idle_connections(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            due = loop.time() + _LOOK_S
-            await asyncio.sleep(_LOOK_S)
-            if loop.time() - due > _LOOK_S / 2:
+            due = loop.time() + _IDLE_CHECK_S
+            await asyncio.sleep(_IDLE_CHECK_S)
+            if loop.time() - due > _IDLE_CHECK_S / 2:
                 continue  # The event loop stalled, so client frames may still be unread.
             self._send_going(LEAVING_MAX)  # Clients that cannot move must not block the rest.
             for connection in self.connections:
-                connection.look()
+                connection.check_idle()

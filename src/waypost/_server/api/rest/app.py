@@ -39,8 +39,8 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
 from waypost.model import PLAIN_QUERY
 
-_OF_SERVICES: Final = SERVICES_PATH + "/"
-_RESOLVE: Final = _OF_SERVICES + "{service}"
+_SERVICES_PREFIX: Final = SERVICES_PATH + "/"
+_RESOLVE: Final = _SERVICES_PREFIX + "{service}"
 _SERVICE: Final = "[^/]++(?:/[^/]++)?"
 """Matches a service name with an optional ``namespace/`` prefix."""
 _SPARE: Final = 64
@@ -91,10 +91,10 @@ class RestApi(HttpApi[Operation]):
         """
         path, query = scope["path"], scope["query_string"]
         is_plain = scope["method"] == "GET" and query in (b"", _LINEARIZABLE)
-        if not is_plain or not path.startswith(_OF_SERVICES):
+        if not is_plain or not path.startswith(_SERVICES_PREFIX):
             return None
         started = time.perf_counter()
-        name = path[len(_OF_SERVICES) :]
+        name = path[len(_SERVICES_PREFIX) :]
         if self._has_sites and not self.reads.is_local(name):
             return None
         service = self._encoded_service(name)
@@ -106,7 +106,7 @@ class RestApi(HttpApi[Operation]):
             if scope["awaited"].exception() is not None:
                 return None
             started = scope["awaited_since"]
-        response = self._whole(service, scope)
+        response = self._resolve_response(service, scope)
         self._observe(_RESOLVE, "GET", response, started)
         return response
 
@@ -126,7 +126,7 @@ class RestApi(HttpApi[Operation]):
         seconds = time.perf_counter() - started
         self.metrics.observe(route, method, response.status_code, seconds)
 
-    def _whole(self, service: _EncodedService, scope: Scope) -> BufferedResponse:
+    def _resolve_response(self, service: _EncodedService, scope: Scope) -> BufferedResponse:
         if has_current(scope["headers"], service.tag):
             return BufferedResponse(304, service.headers, b"")
         reads = self.reads

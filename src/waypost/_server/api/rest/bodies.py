@@ -168,7 +168,7 @@ def _seconds(description: str, least_ms: int, most_ms: int, *, or_none: bool = F
     return _documented(description, **({"anyOf": [{"const": 0}, span]} if or_none else span))
 
 
-class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of a health check."""
 
     kind: OpenKind
@@ -251,7 +251,7 @@ class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         )
 
 
-class CheckBody(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CheckBody(_CheckDefinition, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of a health check."""
 
     status: Annotated[
@@ -263,7 +263,7 @@ class CheckBody(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ] = ""
 
 
-class OwnCheck(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class OwnCheck(_CheckDefinition, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A health check that is included in a registration."""
 
     id: Annotated[
@@ -479,7 +479,7 @@ class RegisterItem(
         self.own_checks()
 
 
-class _ItemOf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _InstanceItem(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     service: Service
     id: Id
     incarnation: Incarnation = 0
@@ -492,19 +492,34 @@ class _ItemOf(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class RenewItem(
-    _ItemOf, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="renew"
+    _InstanceItem,
+    frozen=True,
+    kw_only=True,
+    forbid_unknown_fields=True,
+    tag_field="op",
+    tag="renew",
 ):
     """A batch item that renews an instance's lease."""
 
 
 class DeregisterItem(
-    _ItemOf, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="deregister"
+    _InstanceItem,
+    frozen=True,
+    kw_only=True,
+    forbid_unknown_fields=True,
+    tag_field="op",
+    tag="deregister",
 ):
     """A batch item that deregisters an instance."""
 
 
 class SetHealthItem(
-    _ItemOf, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="op", tag="set_health"
+    _InstanceItem,
+    frozen=True,
+    kw_only=True,
+    forbid_unknown_fields=True,
+    tag_field="op",
+    tag="set_health",
 ):
     """A batch item that sets an instance's health."""
 
@@ -658,14 +673,14 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:
-        raise _named(str(error), body, kind) from None
+        raise _field_error(str(error), body, kind) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Invalid(f"The request body is not valid JSON ({error}).", field="body") from None
     except RecursionError:
         raise Invalid("The request body is nested too deeply.", field="body") from None
 
 
-def _named(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
+def _field_error(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
     text, _, path = message.partition(" - at `$")
     path = path.rstrip("`").lstrip(".")
     if (match := _MISSING.fullmatch(text)) is not None:
@@ -673,14 +688,14 @@ def _named(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
         return Invalid(f"The field {field!r} is required.", field=field)
     if (match := _UNKNOWN.fullmatch(text)) is not None:
         field = f"{path}.{match[1][:80]}".lstrip(".")
-        known = _names(_types_at(path, body, kind))
+        known = _field_names(_types_at(path, body, kind))
         hint = did_you_mean(match[1], known)
         return Invalid(
             f"Unknown field {field!r}. The valid fields are: {listed(known)}.{hint}", field=field
         )
     field = path or "body"
     if (match := _WRONG_VALUE.fullmatch(text)) is not None:
-        allowed = _describe_types(_types_at(path, body, kind))
+        allowed = _literal_values(_types_at(path, body, kind))
         return Invalid(f"The field {field!r} is invalid. {none_of(match[1], allowed)}", field=field)
     return Invalid(f"The field {field!r} is invalid. {text}.", field=field)
 
@@ -690,40 +705,43 @@ def _types_at(path: str, body: bytes, kind: type[msgspec.Struct]) -> list[inspec
     value: Any = msgspec.json.decode(body)
     types = [inspect.type_info(kind)]
     for index, name in _PLACES.findall(path):
-        types = [inner for each in types for inner in _inside(each, name)]
+        types = [inner for each in types for inner in _nested_types(each, name)]
         with suppress(LookupError, TypeError):  # The body may contain a duplicate key.
             value = value[int(index) if index else name]
-        types = [each for each in types if _is_meant(each, value)] or types
+        types = [each for each in types if _matches_tag(each, value)] or types
     return types
 
 
-def _inside(kind: inspect.Type, name: str) -> Iterator[inspect.Type]:
+def _nested_types(kind: inspect.Type, name: str) -> Iterator[inspect.Type]:
     """Yield the possible types of the field ``name``, or of a list's items."""
     match kind:
         case inspect.StructType(tag_field=tag_field, tag=tag) if name and name == tag_field:
             yield inspect.LiteralType((tag,))
         case inspect.StructType(fields=fields):
             yield from (
-                one for field in fields if field.encode_name == name for one in _each(field.type)
+                one
+                for field in fields
+                if field.encode_name == name
+                for one in _alternatives(field.type)
             )
         case inspect.ListType(item_type=item) | inspect.VarTupleType(item_type=item):
-            yield from _each(item)
+            yield from _alternatives(item)
         case _:
             pass  # Other types have no nested values to inspect.
 
 
-def _each(kind: inspect.Type) -> Iterator[inspect.Type]:
+def _alternatives(kind: inspect.Type) -> Iterator[inspect.Type]:
     match kind:
         case inspect.UnionType(types=types):
             for one in types:
-                yield from _each(one)
+                yield from _alternatives(one)
         case inspect.Metadata(type=inner):
-            yield from _each(inner)
+            yield from _alternatives(inner)
         case _:
             yield kind
 
 
-def _is_meant(kind: inspect.Type, value: object) -> bool:
+def _matches_tag(kind: inspect.Type, value: object) -> bool:
     return (
         isinstance(kind, inspect.StructType)
         and isinstance(value, dict)
@@ -734,14 +752,14 @@ def _is_meant(kind: inspect.Type, value: object) -> bool:
     )
 
 
-def _names(types: list[inspect.Type]) -> list[str]:
+def _field_names(types: list[inspect.Type]) -> list[str]:
     """Return the JSON field names of the struct types in ``types``."""
     structs = [each for each in types if isinstance(each, inspect.StructType)]
     tags = {each.tag_field: None for each in structs if each.tag_field}
     return [*tags, *(field.encode_name for each in structs for field in each.fields)]
 
 
-def _describe_types(types: list[inspect.Type]) -> list[str]:
+def _literal_values(types: list[inspect.Type]) -> list[str]:
     """Return the allowed values of the literal types in ``types``."""
     return [
         str(word) for each in types if isinstance(each, inspect.LiteralType) for word in each.values

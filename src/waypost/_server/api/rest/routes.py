@@ -76,7 +76,7 @@ def _read(
     )
 
 
-_OF_THE_CONSOLE: Final = (
+_CONSOLE_OPERATIONS: Final = (
     _read("/", console.page, "Get the web console", "text/html; charset=utf-8"),
     _read(
         "/console/{file}", console.console_file, "Get a static file of the web console", "text/*"
@@ -352,5 +352,5 @@ OPERATIONS: Final = (
         summary="Get the OpenAPI document",
         responses={200: "application/json"},
     ),
-    *_OF_THE_CONSOLE,
+    *_CONSOLE_OPERATIONS,
 )

@@ -45,7 +45,7 @@ _RECORDS_AT_ONCE: Final = 200
 """The number of snapshot records encoded per call, which keeps each step short enough not to block
 the event loop.
 """
-_GOODBYE_S: Final = 0.2
+_FINAL_CHUNK_TIMEOUT_S: Final = 0.2
 """The timeout for sending the final chunk.
 
 It is short so that a client that is not reading cannot delay shutdown.
@@ -107,7 +107,7 @@ class EventStream:
             self._streams.open -= 1
             await self._items.aclose()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_GOODBYE_S):
+            async with asyncio.timeout(_FINAL_CHUNK_TIMEOUT_S):
                 await send({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def _write(self, send: Send) -> None:
@@ -136,13 +136,13 @@ class EventStream:
             yield from _snapshot(item.revision, iter(item.records))
         elif isinstance(item, Changes):
             if self._services:
-                yield from _changes(item.revision, self._wanted_of(item.changes))
+                yield from _changes(item.revision, self._filter_changes(item.changes))
             else:
                 yield self._streams.encoded(item.revision, item.changes)
         else:
             yield _bookmark(item)
 
-    def _wanted_of(self, changes: list[Change]) -> list[Change]:
+    def _filter_changes(self, changes: list[Change]) -> list[Change]:
         return [c for c in changes if c.record.instance.service in self._services]
 
 

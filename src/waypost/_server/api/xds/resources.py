@@ -52,7 +52,7 @@ _ENDPOINT_CACHE_MAX: Final = 32_768
 It is sized for a large catalog, so that a change to one instance does not re-encode the others.
 """
 _HTTP: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
-_AS_SPOKEN_TO: Final[dict[str, Any]] = {
+_DOWNSTREAM_PROTOCOL: Final[dict[str, Any]] = {
     "use_downstream_protocol_config": {"http_protocol_options": {}, "http2_protocol_options": {}}
 }
 _BY_ADS: Final[dict[str, Any]] = {"ads": {}, "resource_api_version": "V3"}
@@ -155,7 +155,7 @@ def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
         # healthy. The registry already limits mass evictions and has its own fallback.
         common_lb_config={"healthy_panic_threshold": {"value": 0}},
         # Make Envoy use the downstream protocol (HTTP/1 or HTTP/2, including gRPC) upstream.
-        typed_extension_protocol_options={_HTTP: _packed(_HttpOptions(**_AS_SPOKEN_TO))},
+        typed_extension_protocol_options={_HTTP: _packed(_HttpOptions(**_DOWNSTREAM_PROTOCOL))},
     )
     return _encoded(cluster)
 
