@@ -283,7 +283,7 @@ async def test_nothing_of_a_faulty_write_is_carried_out(
 
     fault = await peer.fault(7)
     assert (fault.code, fault.field) == ("invalid", field)
-    assert ":" in fault.message
+    assert ". " in fault.message, "the problem must be followed by a fix"
     await world.idle()
     assert world.node.revision == 0
     assert await peer.register("orders", "o-1") == 1

@@ -277,7 +277,6 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
             "/api/v1/batch",
             {"items": [{"op": "regster", "service": "a", "id": "b"}]},
             "'items[0].op' is invalid. "
-            "'items[0].op' is invalid. "
             "'regster' is not one of register, renew, deregister, set_health",
         ),
         (
