@@ -407,7 +407,15 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return round(self.ttl * 1000)
 
     def instance(self, service: str, instance_id: str) -> Instance:
-        """Convert the registration to an ``Instance``. Raise ``Invalid`` if a field is invalid."""
+        """Convert the registration to an ``Instance``.
+
+        Args:
+            service: The service name, which is not part of the registration body.
+            instance_id: The instance id, which is not part of the registration body.
+
+        Raises:
+            Invalid: A field is invalid.
+        """
         instance = Instance(
             service,
             instance_id,
