@@ -276,8 +276,10 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
             "POST",
             "/api/v1/batch",
             {"items": [{"op": "regster", "service": "a", "id": "b"}]},
-            "'items[0].op' is invalid. "
-            "'regster' is not one of register, renew, deregister, set_health",
+            (
+                "'items[0].op' is invalid. "
+                "'regster' is not one of register, renew, deregister, set_health"
+            ),
         ),
         (
             "PUT",
