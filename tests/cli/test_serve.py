@@ -278,7 +278,7 @@ def test_an_address_of_another_machine_cannot_be_listened_on(world: World) -> No
     [
         (("--memory", "--data-dir", "x"), "mutually exclusive"),
         (("--accept-data-loss",), "--data-dir"),
-        (("--name", "Not A Name"), "not a node name"),
+        (("--name", "Not A Name"), "not a valid node name"),
         (("--port", "65536"), "65535"),
         (("--dns-ttl", "orders=never"), "whole seconds"),
         (("--dns-forward", "resolver.example"), "IP address"),
