@@ -26,6 +26,7 @@ class App:
 
     def __init__(self) -> None:
         self.status = 200
+        self.location = ""
         self.requests: list[str] = []
         app = self
 
@@ -33,6 +34,8 @@ class App:
             def do_GET(self) -> None:
                 app.requests.append(self.path)
                 self.send_response(app.status)
+                if app.location:
+                    self.send_header("Location", app.location)
                 self.end_headers()
                 self.wfile.write(f"{self.command} {self.path}".encode())
 
@@ -314,6 +317,22 @@ def test_only_repeatable_request_is_retried_after_server_error(
 
         assert response.status_code == status
         assert len(failing.requests) == 1
+
+
+def test_post_is_not_repeated_when_its_redirect_is_unreachable(
+    registry: ServiceRegistry, app: App
+) -> None:
+    dead = App()
+    dead.close()
+    with closing(App()) as first, ServiceConsumer(registry, policy="round_robin") as consumer:
+        first.status, first.location = 303, dead.url
+        for url in (first.url, app.url):
+            registry.register("redirecting", url)
+        url = url_at(consumer, "redirecting", first)
+
+        with pytest.raises(httpx2.ConnectError):
+            consumer.call_service(url, "POST", follow_redirects=True)
+        assert (len(first.requests), app.requests) == (1, [])
 
 
 def test_request_never_fails_over_to_another_service(registry: ServiceRegistry, app: App) -> None:

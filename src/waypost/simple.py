@@ -481,7 +481,12 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return client.request(self._method, url, **self._options)
 
     def classify(self, error: Exception) -> FailureKind:
-        return classify_httpx_error(self._library, error)
+        failure = classify_httpx_error(self._library, error)
+        # The failed connection may be that of a redirect, after the provider has processed the
+        # request.
+        if failure == "connect" and self._options.get("follow_redirects"):
+            return "reset"
+        return failure
 
     def no_instance(self, why: str) -> Exception:
         return NoInstance(why)
@@ -610,7 +615,7 @@ class ServiceConsumer:
 
         If the provider is unreachable, the request goes to another provider of the service. An
         idempotent request is also retried after a broken connection, a timeout, or a status of 500,
-        502, 503 or 504.
+        502, 503 or 504. With ``follow_redirects``, only idempotent requests are retried.
 
         Args:
             url: A URL from ``get_service_url``, optionally with a path or query appended. A URL on
