@@ -1,6 +1,7 @@
 """Every member of the read interface hides the services and keys that a principal may not see."""
 
 import ast
+import gc
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -226,6 +227,15 @@ async def test_listeners_get_no_changes_of_hidden_services() -> None:
 
         assert all(SECRET in repr(received) for received in whole)
         assert SECRET not in repr(filtered)
+
+
+async def test_idle_view_does_not_keep_a_replaced_catalog() -> None:
+    async with registry_with_secrets() as (registry, view):
+        before = registry.unfiltered.catalog
+        view.catalog.service("web")
+        registry._node.restored(Catalog())
+
+        assert not any(isinstance(each, FilteredCatalog) for each in gc.get_referrers(before))
 
 
 def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:

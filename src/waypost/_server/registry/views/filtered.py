@@ -34,16 +34,15 @@ class FilteredView(ReadView):
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
         self._principal = principal
-        self._catalog = FilteredCatalog(whole.catalog, principal.identity)
+        self._catalog = FilteredCatalog(whole, principal.identity)
         self._siblings: dict[ReadView, FilteredView] = {}
 
     # Members filtered by grants
 
     @property
     def catalog(self) -> FilteredCatalog:
-        whole, identity = self._whole.catalog, self._principal.identity
-        if not self._catalog.is_current(whole, identity):
-            self._catalog = FilteredCatalog(whole, identity)
+        if self._catalog.identity is not self._principal.identity:
+            self._catalog = FilteredCatalog(self._whole, self._principal.identity)
         return self._catalog
 
     def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:

@@ -33,37 +33,67 @@ from waypost._server.registry.reads.catalog_reader import (
     ServiceCounts,
 )
 from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
 
 
 class FilteredCatalog:
-    """The part of a catalog that an identity may see, valid until the next entry is applied."""
+    """The part of a view's current catalog that an identity may see.
 
-    def __init__(self, whole: CatalogReader, identity: Identity) -> None:
-        self._whole = whole
-        self._identity = identity
+    It stores no catalog data, so it survives writes and does not keep a replaced catalog in memory.
+    """
+
+    def __init__(self, view: ReadView, identity: Identity) -> None:
+        self._view = view
+        self.identity = identity
+        self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
         self._last_shown = OWN_SERVICE
-        """The last name that passed the grant check.
+        """A request checks the same name several times, and matching grants is its main cost."""
 
-        It is cached because a request checks the same name several times, and matching grants is
-        its main cost.
-        """
-        self.revision, self.now_ms = whole.revision, whole.now_ms
-        self.mode: AuthMode = whole.mode
-        self.spans_sites = whole.spans_sites
-        self.services = _FilteredServices(whole.services)
-        self.nodes: _FilteredNodes = _FilteredNodes(whole.nodes, self)
-        self.checks: _FilteredChecks = _FilteredChecks(whole.checks, self)
-        self.keys = _FilteredKeys(whole.keys, identity)
-        self.lock_sessions = _FilteredLockSessions(whole.lock_sessions, identity)
-        self.events = whole.events if may(identity, FireEvent("", "")) else EventLog()
-        self.history = _FilteredHistory(whole.history, self)
+    @property
+    def _whole(self) -> CatalogReader:
+        return self._view.catalog
 
-    def is_current(self, whole: CatalogReader, identity: Identity) -> bool:
-        """Return True if neither the catalog nor the identity has changed since this was built."""
-        is_same = self._whole is whole and self._identity is identity
-        return is_same and self.revision == whole.revision
+    @property
+    def revision(self) -> Revision:
+        return self._whole.revision
+
+    @property
+    def now_ms(self) -> int:
+        return self._whole.now_ms
+
+    @property
+    def mode(self) -> AuthMode:
+        return self._whole.mode
+
+    @property
+    def services(self) -> "_FilteredServices":
+        return _FilteredServices(self._whole.services)
+
+    @property
+    def nodes(self) -> "_FilteredNodes":
+        return _FilteredNodes(self._whole.nodes, self)
+
+    @property
+    def checks(self) -> "_FilteredChecks":
+        return _FilteredChecks(self._whole.checks, self)
+
+    @property
+    def keys(self) -> "_FilteredKeys":
+        return _FilteredKeys(self._whole.keys, self.identity)
+
+    @property
+    def lock_sessions(self) -> "_FilteredLockSessions":
+        return _FilteredLockSessions(self._whole.lock_sessions, self.identity)
+
+    @property
+    def events(self) -> EventLog:
+        return self._whole.events if may(self.identity, FireEvent("", "")) else EventLog()
+
+    @property
+    def history(self) -> "_FilteredHistory":
+        return _FilteredHistory(self._whole.history, self)
 
     def shows(self, name: ServiceName) -> bool:
         # The registry's own service is always visible, because every client receives the node
@@ -71,9 +101,9 @@ class FilteredCatalog:
         if self._shows_all or name in (self._last_shown, OWN_SERVICE):
             return True
         if self.spans_sites:
-            may_resolve = partial(may_request, self._identity, wire.RESOLVE)
+            may_resolve = partial(may_request, self.identity, wire.RESOLVE)
             return any(map(may_resolve, self._whole.granted_as(name)))
-        if not may_request(self._identity, wire.RESOLVE, name):
+        if not may_request(self.identity, wire.RESOLVE, name):
             return False
         self._last_shown = name
         return True
@@ -83,12 +113,12 @@ class FilteredCatalog:
         return self._whole.granted_as(name)
 
     def shows_checks(self, name: ServiceName) -> bool:
-        return may_request(self._identity, wire.CHECKS, name)
+        return may_request(self.identity, wire.CHECKS, name)
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
         if name != self._last_shown and not self.shows(name):
-            raise denied(self._identity, f"resolve {name!r}")
+            raise denied(self.identity, f"resolve {name!r}")
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         self.require(name)
