@@ -383,6 +383,29 @@ async def test_the_token_of_one_service_neither_changes_another_nor_shows_its_se
     assert not wrong, "\n".join(wrong)
 
 
+async def test_registered_service_named_consul_needs_a_grant(server: Mounted) -> None:
+    stage = Stage(server)
+    await stage.enforce()
+    await server.registry.register(Instance("consul", "hidden-1", "127.1.0.1", 80), ttl_ms=0)
+
+    async def get(name: str, path: str) -> tuple[int, str]:
+        return await stage.request(name, "GET", path, Attempt("see", path))
+
+    assert "hidden-1" in (await get("pay", "/api/v1/services/consul"))[1]
+    assert (await get("bob", "/api/v1/services/consul"))[0] == 403
+    # The Consul API still lists the registry's own nodes under this name.
+    for path, expected in {
+        "health/service/consul": server.server.node.name,
+        "health/service/consul?passing": server.server.node.name,
+        "catalog/service/consul": server.server.node.name,
+        "catalog/services": "consul",
+        "catalog/services?filter=ServicePort+!=+1": "consul",
+        "health/checks/consul": "[]",
+    }.items():
+        status, text = await get("bob", f"/v1/{path}")
+        assert (status, expected in text, "hidden-1" in text) == (200, True, False), path
+
+
 async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> list[str]:
     """What is wrong with the answers to one request."""
     found: list[str] = []

@@ -15,6 +15,7 @@ from waypost._protocol.commands import FireEvent, OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, Identity
 from waypost._protocol.wire import Resolve
+from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.catalog.rows import Records, pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
@@ -227,6 +228,16 @@ async def test_listeners_get_no_changes_of_hidden_services() -> None:
 
         assert all(SECRET in repr(received) for received in whole)
         assert SECRET not in repr(filtered)
+
+
+async def test_dns_shows_own_nodes_instead_of_a_hidden_service_named_consul() -> None:
+    async with registry_with_secrets() as (registry, view):
+        await registry.register(Instance("consul", SECRET, "127.0.0.1", 1), ttl_ms=0)
+        dns = CatalogView(view, "127.0.0.1:8300")
+
+        assert not dns.hides("consul")
+        assert dns.service_revision("consul") is not None
+        assert list(dns.service("consul") or ()) == [view.name]
 
 
 async def test_idle_view_does_not_keep_a_replaced_catalog() -> None:

@@ -72,7 +72,7 @@ async def services(call: Call) -> AsgiResponse:
     listed: dict[str, list[str]] = {}
     async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
         if entries := chosen_flat(call.query, call.view().catalog_entries(name), test):
-            records = (catalog.service(name) or {}).values()
+            records = (catalog.service(name) or {}).values() if catalog.shows(name) else ()
             shown = listed_name(name, records) if records else name
             listed[shown] = sorted({tag for each in entries for tag in each["ServiceTags"]})
     return call.reply(dict(sorted(listed.items())), index)

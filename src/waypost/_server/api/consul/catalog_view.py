@@ -164,6 +164,8 @@ class CatalogView:
 
     def records(self, service: str) -> list[Record]:
         """Return the instances of a service, sorted by node and service id."""
+        if service == OWN_SERVICE and not self._catalog.shows(service):
+            return []
         found = self._catalog.service(service) or {}
         return sorted(
             found.values(), key=lambda each: (node_of(each.instance), service_id_of(each.instance))

@@ -130,17 +130,22 @@ class ConsulState:
 
         If ``is_passing`` is true, include only the instances whose checks are all passing.
         """
+        if service == OWN_SERVICE:  # The registry's own nodes need no grant.
+            return self._encode_entries(service, is_passing=is_passing)
         catalog = self.reads.catalog
         key = service, is_passing, catalog.shows_checks(service), catalog.shows_checks("")
         state = service_index(catalog, service), catalog.nodes.revision
         body = self._entries.get(key, state)
         if body is None:
-            entries = self.view().health_entries(service)
-            body = msgspec.json.encode(only_passing(entries) if is_passing else entries)
+            body = self._encode_entries(service, is_passing=is_passing)
             # Don't cache unknown names, because clients can request any number of them.
             if catalog.service(service) is not None:
                 self._entries.put(key, state, body)
         return body
+
+    def _encode_entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
+        entries = self.view().health_entries(service)
+        return msgspec.json.encode(only_passing(entries) if is_passing else entries)
 
     def topic(self, service: str) -> Topic:
         """Return the topic of a service. The built-in ``consul`` service has a constant topic.

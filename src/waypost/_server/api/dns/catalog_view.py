@@ -61,26 +61,24 @@ class CatalogView:
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         """Return the instances of a service by id, or None if it is empty or hidden."""
-        if self.hides(name):
-            return None
-        found = self._across.catalog.service(name)
+        catalog = self._across.catalog
+        found = catalog.service(name) if catalog.shows(name) else None
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
 
     def hides(self, name: str) -> bool:
         """Return True if DNS clients may not see the service."""
-        return not self._across.catalog.shows(name)
+        return name != OWN_SERVICE and not self._across.catalog.shows(name)
 
     def awaits_site(self, name: str) -> bool:
         """Return whether a name resolves to a site whose first snapshot has not arrived."""
-        if self.hides(name):
+        if not self._across.catalog.shows(name):
             return False
         return any(not site.cluster for site in self._across.locate(name).sites)
 
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change, or None if it is empty or hidden."""
-        if self.hides(name):
-            return None
-        found = self._across.catalog.service_revision(name)
+        catalog = self._across.catalog
+        found = catalog.service_revision(name) if catalog.shows(name) else None
         if found is None and name == OWN_SERVICE:
             members = self._members()
             if members != self._servers[1]:

@@ -32,7 +32,6 @@ from waypost._server.registry.reads.catalog_reader import (
     NodeReader,
     ServiceCounts,
 )
-from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
 
@@ -48,7 +47,7 @@ class FilteredCatalog:
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
-        self._last_shown = OWN_SERVICE
+        self._last_shown: ServiceName | None = None
         """A request checks the same name several times, and matching grants is its main cost."""
 
     @property
@@ -97,8 +96,7 @@ class FilteredCatalog:
 
     def shows(self, name: ServiceName) -> bool:
         # The registry's own service is always visible, because every client receives the node
-        # addresses when it connects.
-        if self._shows_all or name in (self._last_shown, OWN_SERVICE):
+        if self._shows_all or name == self._last_shown:
             return True
         if self.spans_sites:
             may_resolve = partial(may_request, self.identity, wire.RESOLVE)
