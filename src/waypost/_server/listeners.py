@@ -121,7 +121,7 @@ class HttpListener(Listener):
         names = [*config.public_names, config.host, config.node.address, *names_of_this_machine()]
         dispatcher = ApiDispatcher(
             registry,
-            RestApi(registry),
+            RestApi(registry, registry.unfiltered),
             _mounted_apis(context, nacos),
             Hosts(names, config.dns.domains),
             Proxies(config.proxy_from or ()),
@@ -303,11 +303,13 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
 
-        apis["v1"] = ConsulApi(registry, context.addresses["native"], config.datacenter)
+        apis["v1"] = ConsulApi(
+            registry, registry.unfiltered, context.addresses["native"], config.datacenter
+        )
     if _is_enabled(config, "eureka"):
         from waypost._server.api.eureka.app import EurekaApi
 
-        apis["eureka"] = EurekaApi(registry)
+        apis["eureka"] = EurekaApi(registry, registry.unfiltered)
     if nacos is not None:
         from waypost._server.api.nacos.app import NacosApi
 

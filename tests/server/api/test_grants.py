@@ -262,7 +262,10 @@ def operations(api: str, server: Mounted) -> Iterator[str]:
             if route.handler.__module__ != "waypost._server.api.consul.unsupported":
                 yield f"{route.method} {route.path}"
     else:
-        router = (EurekaApi if api == "eureka" else PrometheusApi)(server.registry).router
+        reads = server.registry.unfiltered
+        router = (
+            EurekaApi(server.registry, reads) if api == "eureka" else PrometheusApi(reads)
+        ).router
         for path, routes in router.resources.items():
             yield from (f"{method} {path}" for method in routes.methods if method != "HEAD")
 

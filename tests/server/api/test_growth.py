@@ -84,9 +84,9 @@ async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     request = [line.partition("?")[0].split() for line in lines]
     registry = server.registry
     apis = {
-        "": RestApi(registry),
-        "/v1/": ConsulApi(registry, ""),
-        "/eureka/": EurekaApi(registry),
+        "": RestApi(registry, registry.unfiltered),
+        "/v1/": ConsulApi(registry, registry.unfiltered, ""),
+        "/eureka/": EurekaApi(registry, registry.unfiltered),
     }
 
     for prefix, api in apis.items():

@@ -257,9 +257,6 @@ def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:
 
 
 MAY_READ_UNFILTERED = {
-    "consul/app.py": "the default view, which the dispatcher replaces for each principal",
-    "eureka/app.py": "likewise",
-    "rest/app.py": "likewise",
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
     "xds/server.py": "the shared resource cache, which each stream reads through its own view",
     "nacos/app.py": "logins, and the default view",

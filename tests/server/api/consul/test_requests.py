@@ -59,7 +59,8 @@ class AsgiClient:
 async def api() -> AsyncIterator[AsgiClient]:
     node = await open_node(NodeConfig(), on_fatal=print)
     try:
-        yield AsgiClient(ConsulApi(NodeRegistry(node), "10.0.0.1:8300"))
+        registry = NodeRegistry(node)
+        yield AsgiClient(ConsulApi(registry, registry.unfiltered, "10.0.0.1:8300"))
     finally:
         await node.stop()
 

@@ -19,7 +19,8 @@ from waypost.model import validate_instance_id, validate_service
 async def test_every_route_is_described_and_nothing_else(world: World) -> None:
     document = await world.get("/openapi.json")
 
-    assert document["paths"].keys() == RestApi(world.registry).router.resources.keys()
+    api = RestApi(world.registry, world.registry.unfiltered)
+    assert document["paths"].keys() == api.router.resources.keys()
 
 
 async def test_every_method_is_described_and_nothing_else(world: World) -> None:

@@ -95,7 +95,10 @@ def reading_through(view: type[LocalView]) -> Callable[[Node], NodeRegistry]:
 
 def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) -> HttpServer:
     return HttpServer(
-        ApiDispatcher(registry, RestApi(registry), {}, Hosts()), registry.files, host, port
+        ApiDispatcher(registry, RestApi(registry, registry.unfiltered), {}, Hosts()),
+        registry.files,
+        host,
+        port,
     )
 
 

@@ -41,9 +41,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
 
     name = "consul"
 
-    def __init__(self, registry: NodeRegistry, address: str, datacenter: str = DATACENTER) -> None:
+    def __init__(
+        self, registry: NodeRegistry, reads: ReadView, address: str, datacenter: str = DATACENTER
+    ) -> None:
         """Create the API. ``address`` is the host and port of this node's native listener."""
-        super().__init__(Router(ROUTES, {"rest": ".*"}), registry.unfiltered)
+        super().__init__(Router(ROUTES, {"rest": ".*"}), reads)
         self._registry = registry
         self.state = ConsulState(self.reads, address, datacenter)
 

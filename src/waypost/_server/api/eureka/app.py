@@ -78,7 +78,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
     name = "eureka"
 
     def __init__(
-        self, registry: NodeRegistry, reads: ReadView | None = None, view: CatalogView | None = None
+        self, registry: NodeRegistry, reads: ReadView, view: CatalogView | None = None
     ) -> None:
         one = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
@@ -96,7 +96,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
             Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
             Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
         ]
-        super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads or registry.unfiltered)
+        super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads)
         self.registry = registry
         self._view = CatalogView(self.reads) if view is None else view
 

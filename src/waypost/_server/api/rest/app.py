@@ -62,11 +62,11 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 class RestApi(HttpApi[Operation]):
     """The REST API of one node."""
 
-    def __init__(self, registry: NodeRegistry) -> None:
+    def __init__(self, registry: NodeRegistry, reads: ReadView) -> None:
         streams = [operation for operation in OPERATIONS if operation.is_stream]
         others = [operation for operation in OPERATIONS if not operation.is_stream]
         router = Router([*with_heads(others), *streams], {"service": _SERVICE})
-        super().__init__(router, registry.unfiltered)
+        super().__init__(router, reads)
         self.registry = registry
         self._has_sites = bool(self.reads.site_names)
         self.metrics = HttpMetrics()
