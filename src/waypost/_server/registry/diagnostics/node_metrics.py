@@ -28,10 +28,6 @@ def metrics_of(node: Node) -> list[Metric]:
     status = status_of(node, names_clients=False)
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
     catalog = node.catalog
-    syncs, sync_s = node.engine.syncs
-    shed: list[tuple[dict[str, str], float]] = [
-        ({"kind": kind}, float(n)) for kind, n in node.admission.shed.items()
-    ]
     return [
         *_consensus_metrics(node),
         *_of_process(),
@@ -73,6 +69,17 @@ def metrics_of(node: Node) -> list[Metric]:
             "Commands that are queued but not yet completed.",
             node.replica.waiting_commands,
         ),
+        *_load_metrics(node),
+    ]
+
+
+def _load_metrics(node: Node) -> list[Metric]:
+    """Return the metrics that show how busy the node is and how much work it rejects."""
+    syncs, sync_s = node.engine.syncs
+    shed: list[tuple[dict[str, str], float]] = [
+        ({"kind": kind}, float(n)) for kind, n in node.admission.shed.items()
+    ]
+    return [
         _counter("commands_total", "Commands applied to the catalog.", node.commands_applied),
         _counter("log_syncs_total", "Number of times the log was synced to disk.", syncs),
         _counter(
