@@ -39,7 +39,7 @@ $(STAMP): $(VENV)/.package
 	$(BIN)/python -m pip install --quiet --group dev
 	@touch $@
 
-demo: $(VENV)/.package  ## Kill providers and the registry while calls keep succeeding
+demo: $(VENV)/.package  ## Show how a consumer copes when providers and the registry are killed
 	$(BIN)/waypost demo
 
 demo-cluster: $(VENV)/.package  ## Show a three-node cluster surviving failures, then open the console
