@@ -56,7 +56,7 @@ _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
 CHECK_EVERY_S: Final = 0.01
 """How often a starting node checks whether it has caught up with its peers.
 
-The interval is short because it adds to every startup.
+A longer interval would delay every startup.
 """
 WARN_EVERY_NS: Final = 5_000_000_000
 """How often a starting node logs that it is still waiting.
@@ -167,7 +167,8 @@ class Server:
 
     async def _start_listeners(self, listeners: Iterable[Listener]) -> None:
         for listener in listeners:
-            self._listeners.append(listener)  # Append first, so that a failed start is cleaned up.
+            # Add the listener before starting it, so that it is stopped even if start() fails.
+            self._listeners.append(listener)
             await listener.start()
 
     async def _open_links(self) -> None:
@@ -183,7 +184,7 @@ class Server:
             await links.close()
 
     async def _open_node(self) -> tuple[NativePort, ClientCertificates]:
-        """Open the native port and the node. The port is closed again if the node fails to open."""
+        """Open the native port and start the node. Close the port if the node fails to start."""
         config = self.config
         keys = await open_keys(config.node)
         if config.tls_files is not None:
@@ -253,7 +254,7 @@ class Server:
             await asyncio.sleep(CHECK_EVERY_S)
 
     async def _follow_securing(self) -> None:
-        """Open the operator socket and the TLS ports if the registry is secured while it runs."""
+        """Watch for the registry to be secured, then open the operator socket and the TLS ports."""
         has_changed = asyncio.Event()
         self.node.on_new_access.append(has_changed.set)
         while True:

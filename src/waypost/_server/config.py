@@ -75,7 +75,11 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self.xds_port)
 
     def _tls_port(self, port: int | None, default: int, plaintext_port: int | None) -> int | None:
-        """Return ``port``, or a default if other machines can reach the plaintext port."""
+        """Return the TLS port to open, or None to open no TLS port.
+
+        If no port is configured, a default is used only if other machines can reach the plaintext
+        port.
+        """
         if port is not None or plaintext_port is None or is_loopback(self.host):
             return port
         return default if plaintext_port else 0

@@ -1,17 +1,19 @@
 """Find the cluster of a new node, or bootstrap one together with its peers.
 
 The nodes of an initial cluster (``--cluster``) poll each other for an existing cluster. If all
-other nodes report that they have none, the node with the lowest name creates the first epoch from
-the node ids in their responses. It stores the epoch before announcing it, and the other nodes store
-it before they start. A node that finds a cluster without its own node id follows that cluster as a
-learner. This happens if the node started late or its disk was wiped.
+other nodes report that they have none, the node with the lowest name creates the first epoch (the
+initial membership) from the node ids in their responses. It stores the epoch before announcing it,
+and the other nodes store it before they start. A node that finds a cluster without its own node id
+follows that cluster as a non-voting learner. This happens if the node started late or its disk was
+wiped.
 
 Until the node has a cluster, its native port serves only bootstrap requests and returns
 ``Unavailable`` to clients.
 
-Invariants: Each data directory gets a random node id, so a node with a wiped disk is a new node and
-cannot break the promises of the old one. An initial cluster bootstraps at most once, because only
-one of its nodes may do so, and only after *every* node has reported that it has no cluster.
+Invariants: Each data directory gets a random node id, so a node with a wiped disk counts as a new
+node and cannot contradict the votes that it cast before. An initial cluster bootstraps at most
+once, because only one of its nodes may do so, and only after *every* node has reported that it has
+no cluster.
 """
 
 import asyncio
@@ -48,11 +50,14 @@ from waypost.errors import ProtocolViolation, Unavailable, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 0.2
-"""The interval between polls of a peer. It is short because it adds to the first startup."""
+"""The interval between polls of a peer. A longer interval would delay the first startup."""
 REQUEST_TIMEOUT_S: Final = 1.0
 """The timeout for one poll. A running peer responds from memory, so a second is ample."""
 _LOG_EVERY_S: Final = 5.0
-"""How often a waiting node logs its progress. A normal bootstrap finishes before the first line."""
+"""How often a node logs that it is still waiting for its peers.
+
+A normal bootstrap takes less time than this and therefore logs no warning.
+"""
 _T = TypeVar("_T")
 
 
@@ -315,7 +320,8 @@ class _BootstrapPeer(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        # One request is all that a peer needs here, so don't let connections linger.
+        # A peer sends only one request on this connection. Close the connection after the request
+        # deadline, so that idle connections do not accumulate.
         asyncio.get_running_loop().call_later(wire.DEADLINE_MS / 1000, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:

@@ -22,14 +22,21 @@ QUIET_NS: Final = 20_000_000_000
 It is meant to exceed the pause between two steps of a rolling restart.
 """
 REPORT_NS: Final = 3_000_000_000
-"""The maximum age of a peer's client count. A peer that misses three reports receives no clients.
+"""The maximum age of the client count that a peer reported.
+
+Peers report every second. After three missed reports, no more clients are moved to that peer.
 """
 SHARE_MAX: Final = 1.1
-"""A node sheds clients only above this multiple of its fair share, so normal churn moves none."""
+"""The multiple of the average client count above which a node starts to move clients away.
+
+The margin prevents normal fluctuations from triggering a rebalance.
+"""
 SURPLUS_MIN: Final = 4
-"""The minimum surplus to move. A smaller imbalance is not worth the reconnections."""
+"""The minimum number of excess clients to move. Fewer are not worth the reconnections."""
 STEPS: Final = 12
-"""The approximate number of one-second steps over which a surplus moves, to spread reconnections.
+"""The approximate number of seconds over which a node moves its excess clients.
+
+Moving them gradually avoids a burst of reconnections.
 """
 
 
@@ -47,9 +54,9 @@ class ClientRebalance:
         self._reports[address] = clients, now_ns
 
     def due(self, own: int, now_ns: int) -> list[str]:
-        """Return one target address for each client to move now, given ``own`` local clients.
+        """Return a target address for each client that should be moved now.
 
-        Call this once per second.
+        ``own`` is the number of clients on this node. Call this method once per second.
         """
         peers = {
             address: count

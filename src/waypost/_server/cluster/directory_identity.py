@@ -28,12 +28,14 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     epoch: Epoch | None = None
     """The epoch that was current when the node found its cluster."""
     addresses: dict[int, str] = {}
-    """The node addresses at that time, by node id. A single-node epoch does not store an address.
+    """The addresses of the nodes when this node found its cluster, by node id.
+
+    They are stored separately because the epoch of a single-node cluster contains no address.
     """
     has_peers: bool = False
     """Whether the node has peers from which it can repair a damaged log."""
     bootstraps_secured: bool = msgspec.field(default=False, name="founds_secured")
-    """Whether this node bootstrapped a registry whose first log entry must secure it."""
+    """True if this node created a registry whose first log entry must enable authentication."""
 
 
 def generate_nid() -> int:
@@ -78,7 +80,7 @@ def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
     """Write the identity file atomically and sync it to disk."""
     temporary = f"{IDENTITY}.tmp"
     if temporary in disk.names():
-        disk.unlink(temporary)  # An interrupted start left this file behind.
+        disk.unlink(temporary)  # Remove the temporary file left over from an interrupted write.
     file = disk.create(temporary, 0)
     disk.write(file, [msgspec.json.encode(identity)], 0)
     disk.sync(file)

@@ -38,7 +38,7 @@ class Survivor(msgspec.Struct, frozen=True):
     findings: Inspection
     name: str
     is_taken: bool
-    """Whether the node becomes a member of the forced epoch."""
+    """True if the node will be a member of the recovered cluster."""
     why: str
     """The reason why the node is excluded and how to rejoin it, or empty if it is included."""
     dropped: int
@@ -46,7 +46,7 @@ class Survivor(msgspec.Struct, frozen=True):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """A recovery plan, which consists of the forced epoch and the affected directories."""
+    """A recovery plan, which describes the new cluster membership and the affected directories."""
 
     survivors: list[Survivor]
     epoch: Epoch
@@ -56,10 +56,10 @@ class Recovery(msgspec.Struct, frozen=True):
     """The highest index that is known to be committed."""
     members_before: int
     is_needed: bool
-    """False if the survivors form a majority and only need to be restarted.
+    """False if the surviving nodes form a majority and only need to be restarted.
 
-    This is always True for the etcd engine, because the directories do not show whether etcd is
-    lost.
+    This is always True for the etcd engine, because the data directories do not show whether the
+    etcd cluster is still available.
     """
 
 
@@ -109,7 +109,10 @@ def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
 
 
 def force(recovery: Recovery) -> None:
-    """Write the forced epoch to each included directory, atomically per directory."""
+    """Carry out a recovery plan by writing the new epoch to each member's data directory.
+
+    Each directory is updated atomically.
+    """
     epoch = recovery.epoch
     number = epoch.number
     hard = HardState(Ballot(number, 0, 0), Ballot(number, 0, 0), recovery.last)
@@ -173,7 +176,11 @@ def _newest_number(found: Inspection) -> int:
 
 
 def _last_retained(best: Inspection) -> Index:
-    """Return the index of the seal entry that ends the current epoch, or else the last index."""
+    """Return the index of the last log entry that the recovery keeps.
+
+    This is the ``Seal`` entry that ends the current epoch, or the last entry if there is no such
+    entry.
+    """
     epoch = best.boot.epoch
     assert epoch is not None
     for entry in best.boot.entries:
@@ -215,7 +222,7 @@ def _survivor(path: Path, found: Inspection, best: Inspection, last: Index) -> S
 
 
 def _shared(found: Inspection, best: Inspection, last: Index) -> Index:
-    """Return the index of the last entry that this log shares with the best log."""
+    """Return the index of the last entry that the logs of ``found`` and ``best`` have in common."""
     for index in range(min(found.directory.last, last), found.boot.snap.index, -1):
         mine = _identity_at(found, index)
         if mine is not None and mine == _identity_at(best, index):

@@ -33,7 +33,9 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
             _require_same(keys, config.invite.fingerprint, config.data_dir, "--join")
     elif given is not None and is_new:
         keys.use(given)
-    elif given is not None:  # Peers may lack the secret, so only stage it until 'waypost secure'.
+    # The other nodes of this existing cluster may not have the secret yet. Store it now, but don't
+    # use it until an operator runs 'waypost secure'.
+    elif given is not None:
         keys.stage(given)
         keys.given = given
     elif config.invite is not None:
@@ -59,7 +61,11 @@ def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) 
 
 
 async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
-    """Try the invite on each node until one returns the secret, or raise ``Rejected``."""
+    """Exchange an invite for the cluster secret, trying each node until one responds.
+
+    Raises:
+        Rejected: The invite is not valid.
+    """
     request = signing_request(keys.own_key, sha256_of(invite.token))
     complaints: set[str] = set()
     while True:

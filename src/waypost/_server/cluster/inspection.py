@@ -85,12 +85,15 @@ class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
     """The highest index that is known to be committed."""
     unreadable: list[Index]
     is_suspect: bool
-    """Whether acknowledged writes or election promises may be missing."""
+    """True if damage to the log may have lost acknowledged writes or this node's election votes."""
     damage: list[str]
     contents: Contents | None
     """The state at the last entry that is known to be committed."""
     whole: Contents | None
-    """The state including uncommitted entries, or None if there are none or they are unreadable."""
+    """The state after also applying the uncommitted entries.
+
+    It is None if there are no such entries or they cannot be read.
+    """
 
 
 class Inspection(msgspec.Struct, frozen=True):

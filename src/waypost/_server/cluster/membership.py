@@ -31,14 +31,17 @@ from waypost.errors import Invalid, TimedOut, Unavailable, WaypostError, none_of
 log = logging.getLogger("waypost.cluster")
 
 CHANGE_S: Final = 10.0
-"""The timeout for committing a membership change. It allows for several elections on the way."""
+"""The timeout for committing a membership change. It is long enough for several elections."""
 EPOCH_START_S: Final = 5.0
 """How long to wait for a new epoch to elect a leader and replicate the earlier entries.
 
 A healthy cluster needs only a fraction of this.
 """
 LEADERLESS_S: Final = 2.0
-"""How long a change waits for a leader or a reachable peer. It outlasts a normal election."""
+"""How long a membership change waits for a leader or a reachable peer.
+
+The value is longer than a normal election.
+"""
 HAND_OVER_S: Final = 1.0
 """The timeout for a leadership transfer. It is short because it delays a planned shutdown."""
 POLL_S: Final = 0.005
@@ -49,9 +52,14 @@ Changes are rare, so fast polling is cheap.
 JOIN_AGAIN_S: Final = 0.5
 """The interval between join requests, which keeps a joining node from flooding the leader."""
 AWAY_NS: Final = 2_000_000_000
-"""A node counts as away after this long without contact. The value matches ``CUT_OFF_MS``."""
+"""The time without contact after which a node is considered unreachable.
+
+The value matches ``CUT_OFF_MS``, after which a node considers its own quorum lost.
+"""
 CAUGHT_UP_NS: Final = 1_000_000_000
-"""The maximum lag at which a learner requests membership, so that its vote does not delay commits.
+"""How far a learner may lag behind the leader when it requests to become a voting member.
+
+A voting member that is far behind could delay commits.
 """
 SOLO_ENGINE: Final = "local"
 CLUSTER_ENGINE: Final = "raft"
@@ -64,7 +72,10 @@ KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
 Credentials are excluded because each node has its own.
 """
 PREFLIGHT_S: Final = 12.0
-"""The timeout for a peer's etcd test, which must load gRPC, connect and send several requests."""
+"""The timeout for a peer to verify that it can use etcd.
+
+The peer has to import gRPC, connect to etcd and send several requests.
+"""
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
@@ -121,7 +132,9 @@ class Membership:
 
     async def _perform(self, request: ClusterRequest) -> ClusterState:
         if request.operation == "status":
-            return self.state()  # Skip the lock, so that this also works during a change.
+            # Don't acquire the lock, so that the status can be read while a membership change is in
+            # progress.
+            return self.state()
         async with self._one_at_a_time:
             match request.operation:
                 case "add":
@@ -196,11 +209,12 @@ class Membership:
     async def _change(
         self, engine: str, members: dict[int, Peer], settings: dict[str, str] | None = None
     ) -> None:
-        """Start the next epoch and wait until it is operational."""
+        """Commit a change of the engine or members, and wait until it has taken effect."""
         status = self._engine.member_status
         if engine == SOLO_ENGINE and len(members) > 1:
             engine = CLUSTER_ENGINE
-        # Refresh this node's entry, which has no address if it ran alone.
+        # Update this node's member entry, because it has no address if the node was started as a
+        # single-node cluster.
         if self._me.nid in members:
             members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
         settings = dict(status.epoch.settings) if settings is None else settings
@@ -228,7 +242,10 @@ class Membership:
     async def _preflight(
         self, members: dict[int, Peer], settings: dict[str, str]
     ) -> dict[str, str]:
-        """Test etcd from each reachable member, and return the settings with etcd's cluster id."""
+        """Verify that each reachable member can use etcd.
+
+        Return the settings with the id of the etcd cluster added.
+        """
         if not settings.get("endpoints"):
             raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
         body = msgspec.msgpack.encode(settings)
@@ -253,10 +270,13 @@ class Membership:
         return (await self.external_logs.preflight(_decode_settings(body))).encode()
 
     async def hand_over(self, to: int = 0) -> bool:
-        """Transfer leadership. Return False if this node leads and no member took over in time."""
+        """Transfer leadership to the member ``to``, or to the most up-to-date member if it is 0.
+
+        Return False if this node is the leader and no other member took over in time.
+        """
         status = self._engine.member_status
         if status.epoch.engine == ETCD or status.leader != self._me.nid:
-            return True  # This node is not the leader.
+            return True  # This node is not the leader, so there is nothing to transfer.
         others = {nid: peer for nid, peer in status.epoch.members.items() if nid != self._me.nid}
         if to == self._me.nid or not any(self._peers.is_up(nid) for nid in others):
             return False

@@ -26,27 +26,31 @@ from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, Way
 log = logging.getLogger("waypost.cluster")
 
 RENEW: Final = "renew"
-"""Renew a session that the called node owns. The body is the session id."""
+"""The method that renews a session on the node that owns it. The body is the session id."""
 SEEN: Final = "seen"
-"""Wait until every watcher of a service on the called node has confirmed a revision."""
+"""The method that waits until a node's watchers of a service have confirmed a revision."""
 CLUSTER: Final = "cluster"
-"""Forward a client's ``wire.ClusterRequest`` to the leader."""
+"""The method that forwards a client's ``wire.ClusterRequest`` to the leader."""
 PREFLIGHT: Final = "preflight"
-"""Test whether the called node can use etcd. The body contains the epoch's settings."""
+"""The method that tests whether a node can use etcd. The body contains the etcd settings."""
 JOIN: Final = "join"
-"""Make the calling node a member (``waypost serve --join``)."""
+"""The method that adds the calling node to the cluster (``waypost serve --join``)."""
 STAGE: Final = "stage a secret"
-"""Store a proposed cluster secret, or only check whether the called node already has it."""
+"""The method that sends a node a proposed cluster secret, or checks whether it has the secret."""
 UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
 
 RESPONSE_TIMEOUT_S: Final = 3.0
 """The default timeout for a call. It is long enough for the peer to wait out an election."""
 SEND_ATTEMPTS: Final = 60
-"""The number of attempts to send a response, which gives one every 50 ms until the call times out.
+"""The number of attempts to send a response.
+
+The attempts are 50 ms apart, so they continue until the call would have timed out.
 """
 CALLS_MAX: Final = 1_024
-"""The maximum number of incoming calls in progress, which bounds the tasks that peers can create.
+"""The maximum number of incoming calls that are handled concurrently.
+
+Each call runs in its own task, so the limit bounds the memory that peers can consume.
 """
 
 Send = Callable[[int, int, bytes], bool]
@@ -159,7 +163,7 @@ class PeerCalls:
             await self._send_response(src, CALL_RESPONSE, peer_frames.encode(response))
 
     async def _send_response(self, src: int, kind: int, body: bytes) -> None:
-        """Send a response, retrying while the outgoing connection to a new peer is established."""
+        """Send a response, retrying if the connection to the calling node is not ready yet."""
         for _ in range(SEND_ATTEMPTS):
             if self._send(src, kind, body):
                 return

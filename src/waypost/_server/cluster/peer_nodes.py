@@ -146,7 +146,9 @@ class Cluster:
 
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         service, revision, deadline_ms = _decode_drain(body)
-        await self._node.barrier()  # Watchers only receive a revision after it is applied here.
+        # Catch up with the log first, because watchers receive a revision only after this node has
+        # applied it.
+        await self._node.barrier()
         seen = await self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000)
         return peer_frames.encode(seen)
 
@@ -203,7 +205,7 @@ class Cluster:
 
     @property
     def are_reachable(self) -> bool:
-        """Whether another node is available for this node's clients."""
+        """True if this node has a quorum and is connected to a peer that clients could move to."""
         return any(self.peers.present) and not self._node.is_cut_off
 
     def share_clients(self, own: int) -> list[str]:
@@ -306,7 +308,7 @@ class Cluster:
         self._engine.peer_ended(src)
 
     def peer_out_of_reach(self, src: int) -> None:
-        """Fail or retry the requests to a peer that may have missed the latest messages."""
+        """Fail or retry the pending requests to a peer that has become unreachable."""
         self.calls.lost(src)
         if src == self._engine.leader_nid:
             self._node.writes.forwarding.leader_lost()

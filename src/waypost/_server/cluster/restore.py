@@ -81,7 +81,8 @@ def restore(
     source_info = read_snapshot_info(disk, source.name)
     catalog = load(chunks_of(disk, source.name))
     _adopt_sessions(catalog, name)
-    catalog.trust = Trust(is_secured=catalog.trust.is_secured)  # Drop old nodes and invites.
+    # Discard the node keys and invites of the old cluster.
+    catalog.trust = Trust(is_secured=catalog.trust.is_secured)
     identities = catalog.identities
     if revoke_all:
         for identity in list(identities.by_name.values()):
@@ -115,7 +116,10 @@ def restore(
 
 
 def _adopt_sessions(catalog: Catalog, name: str) -> None:
-    """Assign all sessions to the new node, which gives their clients a full lease to reconnect."""
+    """Assign all sessions to the restored node.
+
+    The node grants each session a full lease when it starts, so clients have time to reconnect.
+    """
     for session in list(catalog.sessions):
         catalog.sessions.put(msgspec.structs.replace(session, node=name))
 
@@ -129,7 +133,8 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
         for chunk in dump(catalog):
             writer.add(chunk)
         writer.finish()
-        # The log does not exist yet, which a normal start would report as data loss.
+        # The directory has a snapshot but no log yet. Wal.open would treat the missing log as data
+        # loss, so accept_data_loss must be set.
         wal, _ = Wal.open(disk, cluster=number, node=nid, snap=snap, accept_data_loss=True)
         wal.write(
             [Write(1, snap=snap, epoch=epoch, hard=HardState(Ballot(1, 0, 0), commit=snap.index))]

@@ -22,7 +22,9 @@ from waypost.errors import CorruptData, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 60.0
-"""The delay after a failed backup. A minute recovers quickly without flooding the log with errors.
+"""The delay before retrying a failed backup.
+
+One minute is short enough to recover quickly and long enough not to flood the log with errors.
 """
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 RETENTION: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
@@ -94,7 +96,9 @@ class ScheduledBackups:
         _sync(self._folder)
         known = self._known()
         for each in known.keys() - worth_keeping(list(known)):
-            if known[each] != newest:  # Keep the new backup even if the clock went backward.
+            # Never delete the new backup. It can look older than the others if the clock was set
+            # back.
+            if known[each] != newest:
                 known[each].unlink()
 
     def _metrics(self) -> list[Metric]:

@@ -27,9 +27,9 @@ from waypost._server.transport.peers import Peers
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
 
 RECORD_EVERY_S: Final = 0.25
-"""How often the leader checks for node keys to record.
+"""How often the leader checks whether nodes were added or removed, to update the trusted keys.
 
-It is short so that a removed node loses access quickly.
+The interval is short so that a removed node loses access quickly.
 """
 _decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
@@ -48,7 +48,7 @@ class ClusterSecurity:
         calls.serve(UNSECURED, self._handle_unsecured)
         node.on_new_access.insert(
             0, self._apply_security_state
-        )  # Run before the APIs' callbacks, which read the keys.
+        )  # This callback updates the keys, so it must run before the API callbacks that read them.
         self._keys.on_change.append(peers.reconsider)
         self._apply_security_state()
 
@@ -61,10 +61,10 @@ class ClusterSecurity:
         self._peers.reconsider()
 
     async def _confirm_reopening(self) -> None:
-        """Confirm with a quorum before changing whether peers need the secret.
+        """Update whether peers may connect without the secret, after catching up with a quorum.
 
-        The local log is not sufficient, because a node that is catching up may replay an old
-        ``Reopen``.
+        The local log is not sufficient. A node that is still catching up may have just replayed an
+        old ``Reopen`` command, which made the secret optional but has since been reversed.
         """
         if self._node.catalog.trust.is_reopened != self._keys.is_optional:
             await self._node.barrier()
@@ -74,7 +74,10 @@ class ClusterSecurity:
     # The secret
 
     async def secure(self, *, may_send: bool) -> list[str]:
-        """Require all nodes to authenticate. Return the nodes that got the secret in plaintext."""
+        """Require all nodes to authenticate with the cluster secret.
+
+        Return the names of the nodes to which the secret had to be sent in plaintext.
+        """
         known = self._keys.present or self._keys.given
         secret = known or ClusterSecret(generate_cluster_secret())
         lacking = {
@@ -168,7 +171,10 @@ class ClusterSecurity:
             await self._stage_at(nid, name, secret.fingerprint, secret.text)
 
     async def _stage_at(self, nid: int, name: str, fingerprint: str, text: str = "") -> bool:
-        """Send a node the secret ``text``, if given, and return whether it has the secret."""
+        """Return True if a node has the secret with this fingerprint.
+
+        If ``text`` is given, the secret is sent to the node first.
+        """
         try:
             return bool(await self._calls.call(nid, STAGE, encode([fingerprint, text])))
         except Unavailable as error:
@@ -180,9 +186,12 @@ class ClusterSecurity:
 
     async def _handle_stage(self, src: int, body: bytes) -> bytes:
         fingerprint, text = _decode_texts(body)
-        await self._node.barrier()  # Catch up first, or an earlier change could drop this secret.
+        # Catch up with the log first. Applying an earlier secret change discards all staged
+        # secrets, which would include this one.
+        await self._node.barrier()
         if text:
-            # A peer that can stage a secret can also make this node use it (see ``Peers.accept``).
+            # Accept a new secret only from an authenticated member. A peer that can store a secret
+            # here could also make this node switch to it (see ``Peers.accept``).
             if src not in self._engine.member_status.epoch.members or not self._peers.is_verified(
                 src
             ):
@@ -231,7 +240,8 @@ class ClusterSecurity:
         was_due = False
         while True:
             await asyncio.sleep(RECORD_EVERY_S)
-            # Wait one extra round, so that a removed node can still respond to the removal request.
+            # Record a change only after it has been pending for two consecutive iterations. The
+            # delay lets a removed node respond to the removal request before its key is revoked.
             is_due = self._engine.can_append and bool(self._unrecorded())
             with contextlib.suppress(WaypostError):
                 await self._confirm_reopening()
@@ -240,10 +250,10 @@ class ClusterSecurity:
             was_due = is_due
 
     async def record_nodes(self) -> None:
-        """Commit the keys of new and removed nodes now.
+        """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
 
-        This must run before each new epoch, which no longer lists the nodes that the last one
-        removed.
+        This must run before every membership change. An epoch lists only the nodes removed by the
+        most recent change, so their keys could not be found afterward.
         """
         if commands := self._unrecorded():
             await self._commit(self._itself, commands)
@@ -271,7 +281,10 @@ class ClusterSecurity:
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
         ]
-        if status.released:  # Until then, new members may need the logs of removed members.
+        # Revoke the keys of removed members only after a majority of the new members has the old
+        # log entries. Until then, the new members may need to fetch those entries from the removed
+        # members.
+        if status.released:
             for nid in epoch.sources.keys() - epoch.members.keys():
                 key = trust.key_of(nid, epoch.sources)
                 if key and key not in trust.dismissed:

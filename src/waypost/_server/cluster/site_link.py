@@ -1,11 +1,12 @@
-"""Keep the copy of another site up to date by connecting to it as a read-only client.
+"""Replicate the instances of a remote site by connecting to it as a read-only client.
 
-Every node has its own links, so no leader is required. Each connection starts with a snapshot,
-because the token's grants may have changed. The link polls the remote node's status several times
-per second. A status response arrives after all earlier changes, so it bounds the age of the copy.
+Such a connection is called a link. Every node has its own links, so no leader is required. Each
+connection starts with a snapshot, because the token's grants may have changed. The link polls the
+remote node's status several times per second. A status response arrives after all earlier changes,
+so it gives an upper bound on the age of the replica.
 
 Events are queued and applied in chunks. When a link recovers, all local nodes receive a snapshot
-simultaneously, and stalling on it would cause a leader election.
+simultaneously, and blocking their event loops to apply it would cause a leader election.
 
 Invariant: A service changes only by complete revisions and is never emptied because a link is down.
 """
@@ -39,24 +40,32 @@ from waypost.model import Query, Record, Revision, validate_instance
 log = logging.getLogger("waypost.cluster.sites")
 
 POLL_INTERVAL_S: Final = 0.25
-"""How often the remote status is polled. The reported age of a healthy copy is about this long."""
-SILENT_TICKS: Final = 6
-"""The number of poll intervals without data after which a link is considered down.
+"""How often the remote node's status is polled.
 
-Six tolerate a brief network hiccup. Counting intervals instead of seconds excludes local stalls.
+Each poll confirms that the replica is up to date, so this is also the typical age of its data.
+"""
+SILENT_TICKS: Final = 6
+"""The number of poll intervals without data after which the remote site is considered down.
+
+Six intervals tolerate a brief network outage. Intervals are counted instead of seconds, so that a
+stall of the local event loop is not mistaken for an outage.
 """
 CONFIRM_AFTER_S: Final = 0.1
-"""The delay before confirming a change.
+"""The delay before this node acknowledges a change to the remote site.
 
-A drain at the remote site waits for the confirmation, so the delay lets the change reach local
-consumers first.
+When the remote site drains an instance, it waits for this acknowledgment. The delay gives local
+consumers time to receive the change first.
 """
 CATCH_UP_S: Final = 3.0
 """The timeout for a linearizable read at the remote site. It allows for several WAN round trips."""
 START_S: Final = 10.0
-"""How long startup waits for the first copy of each site, so that a slow site cannot block it."""
+"""The maximum time that startup waits for the first snapshots from the remote sites.
+
+The limit prevents a slow site from blocking startup.
+"""
 QUEUED_MAX: Final = 20_000
-"""The maximum number of queued events. Beyond it, the link reconnects to bound its memory use."""
+"""The maximum number of queued events. If it is reached, the link reconnects to limit memory use.
+"""
 _ROWS_AT_ONCE: Final = 5_000
 """The number of instances to apply before yielding, so that a snapshot does not stall the node."""
 _REFUSED: Final = -1
@@ -64,7 +73,7 @@ _REFUSED: Final = -1
 
 
 class SiteLinks:
-    """The links from one node to all other sites."""
+    """The connections through which one node replicates all remote sites."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
         """Create the links from a mapping of site names to connection strings."""
@@ -73,7 +82,7 @@ class SiteLinks:
         self.sites = [link.site for link in self._links]
 
     async def open(self) -> None:
-        """Open the links, and wait until each site has been copied or found unreachable."""
+        """Connect to the remote sites, and wait until each is replicated or found unreachable."""
         for link in self._links:
             link.open()
         with contextlib.suppress(TimeoutError):
@@ -82,7 +91,7 @@ class SiteLinks:
                     await link.was_attempted.wait()
 
     def serve_at(self, node: Node, own_name: str) -> Sites:
-        """Return the sites that these links keep up to date for a node."""
+        """Attach the replicas of the remote sites to a node, and return them as ``Sites``."""
         self._own_cluster = node.cluster
         for site in self.sites:
             if site.cluster == node.cluster:
@@ -105,7 +114,7 @@ class SiteLinks:
 
 
 class SiteLink:
-    """The link to one site, which uses any of the site's reachable nodes."""
+    """Replicates one remote site through a connection to any of its reachable nodes."""
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
         registry = parse_connection_string(address)
@@ -118,15 +127,16 @@ class SiteLink:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._watching: Connection | None = None
-        """The connection that delivered the snapshot on which the copy is based."""
+        """The connection that delivered the latest snapshot and now delivers the changes."""
         self._watch_id = 0
         self._watched_at_s = 0.0
-        """A lower bound on the time at which the watch's snapshot was current."""
+        """The earliest time at which the snapshot of the current watch was known to be up to date.
+        """
         self._parts: Updates = {}
         self._held: Updates = {}
-        """The instances that are missing after the site lost its data.
+        """The instances that disappeared when the remote site was recreated or restored.
 
-        Their removal is delayed so that their providers can register again.
+        Their removal is delayed to give their providers time to register again.
         """
         self._held_until = 0.0
         self._changed_at_s = 0.0
@@ -187,8 +197,9 @@ class SiteLink:
             return
         current_at_s = requested_s - status.age_ms / 1000
         is_behind = status.cluster == site.cluster and status.revision < site.revision
-        # If a node is fresher than the copy but has a lower revision, it was restored from a
-        # backup.
+        # Don't watch a remote node that is behind the local replica. The exception is a node that
+        # was up to date more recently than the replica last changed. Its lower revision means that
+        # the site was restored from a backup, so its data replaces the replica.
         if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
             connection.send_frame(
@@ -216,18 +227,20 @@ class SiteLink:
             log.info("The link to site %s is up.", self.site.name)
 
     async def _catch_up(self) -> None:
-        """Bring the copy up to date with a linearizable read at the remote site."""
+        """Wait until the replica has all writes that the remote site has acknowledged."""
         site, connection = self.site, self._watching
         if connection is None or site.unready_reason:
             raise TooStale(site.warning())
-        # Use a copied service, which the token may resolve, and a filter that matches few
-        # instances.
+        # This read is only a barrier. Query a service that is already replicated here, so the token
+        # is known to have access, and use a narrow filter to keep the response small.
         name = next(iter(site.catalog.services.by_name), site.name)
         read = wire.Resolve(name, Query("starting"), "linearizable")
         try:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.request(wire.RESOLVE, wire.encode(read))
-                await connection.fence()  # Wait for changes delayed by a full buffer.
+                # The remote node holds back changes while its send buffer is full. Wait until those
+                # changes have arrived as well.
+                await connection.fence()
                 await self._applied()
                 while self._parts:
                     await connection.fence()
@@ -247,7 +260,7 @@ class SiteLink:
             self._queue.put_nowait(partial(self._take, connection, kind, watch_id, body))
 
     async def _applied(self) -> None:
-        """Wait until all events received so far have been applied to the copy."""
+        """Wait until all events received so far have been applied to the local replica."""
         self._queue.put_nowait(reached := asyncio.Event())
         await reached.wait()
 
@@ -290,7 +303,8 @@ class SiteLink:
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
         try:
             instance = validate_instance(record.instance)
-        except Invalid as error:  # A newer version may allow values that the local APIs don't.
+        # The remote site may run a newer version that accepts values which this version rejects.
+        except Invalid as error:
             log.debug("Skipping an invalid instance from site %s: %s", self.site.name, error)
             return
         row = None if is_gone else self.site.row_of(replace(record, instance=instance))

@@ -40,17 +40,24 @@ from waypost.errors import CorruptData, Unavailable, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 CHUNK_BYTES: Final = 256 << 10
-"""The size of a chunk. It is small so that consensus messages on the same connection wait little.
+"""The size of a snapshot chunk.
+
+Consensus messages share the connection, so chunks are small to avoid delaying them.
 """
 WINDOW: Final = 4
 """The maximum number of unacknowledged chunks.
 
-Four overlap network and disk I/O with 1 MiB buffered.
+Four chunks are enough to overlap network and disk I/O, and need only 1 MiB of buffer space.
 """
 OFFER_RETRY_S: Final = 0.5
-"""How often an offer is repeated, because frames are dropped while the connection is not ready."""
+"""How often the sender repeats its request to start a transfer.
+
+The request must be repeated because frames are dropped while the connection is not ready.
+"""
 SILENT_S: Final = 5.0
-"""The sender gives up after this long without progress. A working disk writes a chunk much faster.
+"""The time without progress after which the sender aborts the transfer.
+
+A healthy receiver writes a chunk to disk in much less time.
 """
 RETENTION_S: Final = 30.0
 """How long the receiver retains an incomplete file.

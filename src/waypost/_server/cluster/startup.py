@@ -92,7 +92,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     etcd: EtcdSettings = EtcdSettings(endpoints=())
     """The etcd connection settings. If endpoints are set, the node stores all data in etcd.
 
-    A cluster member has no endpoints here, and receives them when its cluster switches to etcd.
+    A node with its own data directory leaves the endpoints empty. It receives them from the leader
+    if the cluster later switches to etcd.
     """
 
 
@@ -268,12 +269,14 @@ def _open(
     storage = Storage(wal, snapshots, shut)
     try:
         _note_peers(disk, identity, boot)
-        # After a forced recovery, the lineage differs from the cluster id. This also applies to a
-        # new node that has received the epoch but has no data yet.
+        # The lineage identifies the log's history. It equals the cluster id until a disaster
+        # recovery assigns a new one, so read it from the epoch. A node that has just joined has not
+        # started an epoch yet and uses the epoch that it received from its peers.
         epoch = boot.epoch or boot.left
         begun = epoch or identity.epoch
         lineage = cluster_id if begun is None else begun.lineage
-        # Clients identify the data by its lineage, and discard their revisions when it changes.
+        # Report the lineage to clients as the cluster id. After a disaster recovery, clients then
+        # see a new id and discard their cached revisions.
         known_as = f"{lineage:016x}"
         node = new_node(known_as, catalog)
         applied = boot.snap.index
@@ -428,7 +431,10 @@ def _alone(lineage: int, nid: int, name: str) -> Epoch:
 
 
 def _note_peers(disk: Disk, identity: DirectoryIdentity, boot: Boot) -> None:
-    """Record whether the node has peers, which determines how the next startup handles damage."""
+    """Record in the identity file whether the node has peers.
+
+    The next startup uses this flag to decide whether a damaged log can be repaired from the peers.
+    """
     epoch = boot.left or boot.epoch
     has_peers = epoch is not None and set(epoch.members) != {identity.nid}
     if epoch is not None and has_peers != identity.has_peers:

@@ -37,11 +37,16 @@ class ClusterSecret:
         self.fingerprint = certificates.fingerprint(self.registry_key)
         """The 32 hexadecimal digits that identify the registry."""
         self.clients_key = certificates.clients_key(text.encode())
-        """The key that signs client certificates. It is separate so clients cannot pose as nodes.
+        """The key that signs client certificates.
+
+        It differs from ``registry_key`` so that a client cannot impersonate a node.
         """
         self.operator_key = certificates.derive(text.encode(), b"waypost operators", SECRET_BYTES)
         self.peer_name = certificates.derive(text.encode(), b"waypost peers", 16).hex()
-        """The TLS server name (SNI) used between nodes. It selects their own handshake queue."""
+        """The TLS server name (SNI) that nodes send when they connect to each other.
+
+        The server uses it to queue peer handshakes separately from client handshakes.
+        """
 
     @cached_property
     def certificate(self) -> bytes:

@@ -62,9 +62,10 @@ class NodeKeys:
         self.previous = next(iter(self._read(_PREVIOUS)), None)
         self.staged = {each.fingerprint: each for each in self._read(f"{_STAGED}{'?' * 32}")}
         self.given: ClusterSecret | None = None
-        """The staged secret from this node's command line, if there is one."""
+        """The secret from ``--secret-file``, if the cluster has not started to use it yet."""
         self.is_optional = self._folder is not None and (self._folder / _OPTIONAL).exists()
-        """Whether the cluster, as last known, accepts nodes without the secret."""
+        """True if the cluster accepts nodes without the secret, according to the last known state.
+        """
         self.on_change: list[Callable[[], None]] = []
         self.accepts: ssl.SSLContext | None = None
         """The TLS context for incoming connections. Only nodes need to present a certificate."""
@@ -176,12 +177,15 @@ class NodeKeys:
     def _changed(self) -> None:
         self._by_server_name = {}
         for secret in filter(None, (*self.trusted, self.previous)):
-            # The context for clients has no CA. With a CA, OpenSSL would verify its own certificate
-            # in every handshake and send the CA certificate for the client to parse.
+            # Load no CA certificates into the context for client connections. Otherwise OpenSSL
+            # would build and verify the server's own chain in every handshake, and would also send
+            # the CA certificate, which the client would have to parse.
             for name, trusted in ((secret.peer_name, self.trusted), (secret.fingerprint, [])):
                 context = self._context(ssl.PROTOCOL_TLS_SERVER, secret, trusted)
                 context.verify_mode = ssl.CERT_OPTIONAL
-                context.num_tickets = 0  # A resumed session would skip the certificate.
+                # Disable session resumption, because a resumed session skips certificate
+                # verification.
+                context.num_tickets = 0
                 context.sni_callback = self._choose_certificate
                 self._by_server_name[name] = context
         self.accepts = next(iter(self._by_server_name.values()), None)
@@ -193,9 +197,10 @@ class NodeKeys:
             listener()
 
     def _choose_certificate(self, tls: Any, name: str | None, first: object) -> None:
-        """Select the certificate for the requested server name.
+        """Select the certificate that matches the server name (SNI) in the TLS handshake.
 
-        The other side may trust only the secret that it requested.
+        During a rotation there are several secrets. The server name identifies the secret that the
+        connecting side trusts.
         """
         context = self._by_server_name.get(name, first)
         if context is not first:

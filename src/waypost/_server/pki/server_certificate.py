@@ -37,7 +37,10 @@ LIFETIME_S: Final = 90 * 86_400
 _BACKDATE_S: Final = 86_400
 """How far a new certificate is backdated, so that clients with slow clocks accept it."""
 _REFRESH_INTERVAL_S: Final = 1.0
-"""The minimum time between renewal checks, so that connections rarely cause file reads."""
+"""The minimum time between checks for a new certificate.
+
+A check may read the certificate files, so it is not done for every connection.
+"""
 WARN_S: Final = 14 * 86_400
 """How long before expiry the warnings start. Two weeks leave time to obtain a new certificate."""
 _HTTP: Final = "http/1.1"
@@ -93,7 +96,9 @@ class SignedByRegistry:
             begins + datetime.timedelta(seconds=LIFETIME_S),
         )
         chain = [certificate]
-        if previous is not None:  # Some clients may still trust only the previous CA.
+        # Some clients may still trust only the previous CA, so include the new CA certificate
+        # signed by the previous CA.
+        if previous is not None:
             chain.append(registry_certificate(present.registry_key, previous.registry_key))
         pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
         return Shown(key_pem(key), pem, names, now_s, now_s + LIFETIME_S)
@@ -198,7 +203,8 @@ class ServerCertificate:
                 self._show(shown)
                 log.info("New TLS connections now use a new certificate.")
             self._last_error = ""
-        except Invalid as error:  # The files may be mid-update, so keep the old certificate.
+        # The files may be only partly updated, so keep using the old certificate.
+        except Invalid as error:
             if error.message != self._last_error:
                 log.warning("Keeping the current certificate for HTTPS and xDS. %s", error.message)
             self._last_error = error.message
@@ -207,7 +213,9 @@ class ServerCertificate:
 def _context(shown: Shown, protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # Older Java 8 releases lack TLS 1.3.
-    context.options |= ssl.OP_NO_RENEGOTIATION  # Renegotiation would bypass the handshake queue.
+    # Disable renegotiation, because clients could use it to bypass the rate limit on TLS
+    # handshakes.
+    context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols([protocol])
     try:
         load_chain(context, shown.key, shown.chain)

@@ -18,7 +18,7 @@ This is measured in CPU time, so a short response is never split just because th
 CHUNK_BYTES: Final = 65_536
 """The target size of a response chunk. It matches asyncio's default write buffer limit."""
 _SORTED_AT_ONCE: Final = 4_096
-"""The length of one sorted run, which is short enough to sort in about one time slice."""
+"""The number of items that are sorted in one step, which takes about ``TIME_SLICE_S``."""
 _T = TypeVar("_T")
 
 
@@ -47,7 +47,8 @@ async def sorted_cooperatively(items: Iterable[_T]) -> Iterable[_T]:
 async def json_array(items: Iterable[bytes]) -> list[bytes]:
     """Build a JSON array from lazily encoded values, and return it as a list of chunks.
 
-    Empty values are skipped. A filter can produce them to allow a pause while it finds no matches.
+    Empty values are skipped. A filter can yield an empty value for each item that it rejects, so
+    that this function still yields to the event loop during a long run of rejected items.
     """
     chunks, chunk, separator = list[bytes](), bytearray(b"["), b""
     async for item in cooperatively(items):

@@ -6,11 +6,14 @@ from typing import Final
 from waypost._server.registry.peer_interfaces import PeerNodes
 
 REBALANCE_NS: Final = 1_000_000_000
-"""How often the nodes compare their client counts. Moved clients reconnect well within this."""
+"""How often the nodes compare their client counts in order to rebalance connections.
+
+Redirected clients normally reconnect within this interval, so the next comparison includes them.
+"""
 
 
 class Clients:
-    """The clients of one node. The APIs subscribe here to redirect their connections."""
+    """The connection count of a node, and the callbacks that redirect clients to other nodes."""
 
     def __init__(self, now_ns: int) -> None:
         self.connections = 0

@@ -55,7 +55,11 @@ class Sink(Protocol):
         ...
 
     def caught_up(self, request_id: int) -> None:
-        """Complete a barrier, after all entries committed before it have been delivered."""
+        """Complete a read barrier.
+
+        The engine calls this method after it has delivered all entries that were committed before
+        the barrier was requested.
+        """
         ...
 
     def settled(self) -> None:
@@ -79,7 +83,10 @@ class Sink(Protocol):
         ...
 
     def restored(self, catalog: Catalog) -> None:
-        """Switch to a catalog loaded from a snapshot. Later entries are delivered next."""
+        """Switch to a catalog that was loaded from a snapshot.
+
+        The engine then continues to deliver entries, starting after the snapshot's revision.
+        """
         ...
 
 
@@ -111,7 +118,7 @@ class OrderedLog(Protocol):
 
 
 class Engine(OrderedLog, Protocol):
-    """A node's log, with its status and lifecycle."""
+    """The replicated log of a node, including its status and shutdown."""
 
     @property
     def status(self) -> EngineStatus: ...

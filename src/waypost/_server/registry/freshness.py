@@ -18,14 +18,14 @@ CUT_OFF_MS: Final = 2_000
 The limit is long enough to outlast a normal election.
 """
 MAJORITY_WAIT_S: Final = 0.5
-"""How long to wait for a quorum before reporting a cut-off.
+"""How long to wait for a quorum before raising ``CutOff``.
 
-It lets a stalled node read the messages that arrived in the meantime.
+A node that was only paused can use this time to process the peer messages that have queued up.
 """
 
 
 class Freshness:
-    """The age of one node's catalog, and the read barriers that reset it."""
+    """Tracks how stale a node's catalog may be, and provides barriers for linearizable reads."""
 
     def __init__(self, name: str, clock: Callable[[], int]) -> None:
         self._name = name
@@ -39,7 +39,11 @@ class Freshness:
         self._engine = engine
 
     def tick(self, now_ns: int) -> None:
-        """Record that a node without peers is current, so that its age is known if peers join."""
+        """Record the current time as the last time at which a single-node cluster was up to date.
+
+        A node without peers is always up to date. The timestamp is needed to compute the age of its
+        data once other nodes join.
+        """
         if self._engine is not None and self._engine.fresh_ns == FOREVER:
             self._fresh_ns = now_ns
 
@@ -48,7 +52,8 @@ class Freshness:
         fresh_ns = FOREVER if self._engine is None else self._engine.fresh_ns
         if fresh_ns == FOREVER:
             return 0
-        # The catalog never rolls back, so its freshness carries over to a new epoch.
+        # The engine may report an earlier time after an epoch change. The catalog is never rolled
+        # back, so the most recent time seen so far remains valid.
         self._fresh_ns = max(self._fresh_ns, fresh_ns)
         if self._fresh_ns == 0:
             return AGE_UNKNOWN_MS

@@ -25,7 +25,9 @@ Rounds are lengthened so that load reporting leaves most of the node's capacity 
 ROUND_S_MAX: Final = 10.0
 """The maximum length of a round, because older weights no longer reflect the actual load."""
 _INSTANCES_PER_FRAME: Final = 10
-"""The number of instances whose weights cost about as much to compute as one frame costs to send.
+"""The number of instances that count as one frame in the work budget.
+
+Computing the weights of this many instances takes about as long as sending one frame.
 """
 _BYTES_PER_FRAME: Final = 8_192
 """The payload size that is charged as one additional frame, because large frames cost more."""
@@ -62,7 +64,7 @@ class LoadRounds:
             self._listeners.pop(service, None)
 
     def report(self, load: LoadReport) -> None:
-        """Validate, record and relay a local client's report about a registered instance."""
+        """Validate and record a client's load report, and queue it for the other nodes."""
         for field in ("completed", "failed", "open_s", "open"):
             if not 0 <= getattr(load, field) <= _NUMBER_MAX:
                 raise Invalid(
@@ -77,7 +79,8 @@ class LoadRounds:
 
     def add(self, load: LoadReport) -> None:
         """Record a report that has already been validated."""
-        # Cap the processes per instance, so that fake process ids cannot slow down the rounds.
+        # The number of reporters determines the length of a round. Count at most 64 processes per
+        # instance, so that a client cannot lengthen the rounds by inventing process ids.
         self._reporters.add((load.id, load.process % 64))
         if load.service in self._listeners:
             self._services[load.service].add(load)
@@ -106,9 +109,9 @@ class LoadRounds:
             self._begin_round()
 
     def _publish(self, service: ServiceName) -> float:
-        """Publish a service's weights, and return the cost in frames.
+        """Send a service's weights to its listeners, and return the cost in frames.
 
-        Nothing is sent if the weights were equal in the previous round and still are.
+        Nothing is sent if all instances have the same weight and also did in the previous round.
         """
         reports = self._services[service]
         weights, frames = reports.take(), len(reports) / _INSTANCES_PER_FRAME

@@ -49,7 +49,7 @@ class Startup(NamedTuple):
     waits_until_secured: bool = False
     """Whether clients must wait until the registry is secured."""
     bootstraps_secured: bool = False
-    """Whether the first entry of the log has to secure the registry."""
+    """True if this node creates a new registry whose first log entry must enable authentication."""
 
 
 class Node:
@@ -105,7 +105,10 @@ class Node:
         self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
         self.commands_applied = 0
         self.is_expirer = False
-        """Whether this node performs the leader's duties on the etcd engine, which has no leader.
+        """True if this node was elected to expire sessions when the log is stored in etcd.
+
+        With etcd there is no leader among the nodes, so one elected node takes over the leader's
+        duties.
         """
 
     # Start and stop
@@ -122,15 +125,18 @@ class Node:
         self.ticker.start()
 
     def attach_peers(self, peers: PeerNodes) -> None:
-        """Attach the peers. They are created after the node because they refer to it."""
+        """Set the interface to the other nodes.
+
+        It cannot be passed to the constructor, because it needs a reference to this node.
+        """
         self.peers = peers
 
     def set_expirer(self, is_expirer: bool) -> None:
-        """Record the result of the expirer election on etcd."""
+        """Record whether this node was elected to expire sessions (etcd engine only)."""
         self.is_expirer = is_expirer
 
     def mark_secured(self) -> None:
-        """Admit clients, because the registry is now secured."""
+        """Record that the registry is now secured, so that the node can start accepting clients."""
         self.startup = self.startup._replace(waits_until_secured=False)
 
     def changed(self) -> None:
@@ -198,7 +204,10 @@ class Node:
             self._notify_access_change()
 
     def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
-        """Handle a failed write or read. Unless ``is_certain``, a write may still be applied."""
+        """Handle a failed write or read.
+
+        If ``is_certain`` is false, the outcome is unknown and the write may still be applied.
+        """
         if request_id < 0:
             self.freshness.reads.refused(request_id, error)
         else:
@@ -257,11 +266,17 @@ class Node:
         return self.keys.operator_keys
 
     def left_ms(self, until_ms: int) -> int:
-        """Return the milliseconds until a cluster-time deadline (at least 1), or 0 if it is 0."""
+        """Return the milliseconds left until a deadline in cluster time, but at least 1.
+
+        A deadline of 0 means that there is no deadline, and the result is then 0.
+        """
         return until_ms and max(1, until_ms - self.writes.cluster_ms(self.clock()))
 
     def tokens_left_ms(self) -> dict[str, int]:
-        """Return the remaining lifetime of each identity whose tokens all expire."""
+        """Return the milliseconds until the last token of each identity expires.
+
+        Identities that have a token without an expiration time are omitted.
+        """
         table = self.catalog.identities
         return {
             name: self.left_ms(max(credential.until_ms for credential in identity.credentials))
@@ -362,7 +377,7 @@ class Node:
     # Status
 
     def is_ready(self) -> tuple[bool, str]:
-        """Return whether this node accepts writes, together with the reason."""
+        """Return whether this node accepts writes, and a message that describes its state."""
         if self._engine is None:
             return False, "The node is starting."
         if self._is_leaving or self.is_stopping:
@@ -378,7 +393,8 @@ class Node:
             )
             return False, f"{silence} Writes fail, and reads may be out of date.{stale_access_note}"
         status = self._engine.status
-        if not status.leader and status.role != "member":  # On etcd, writes need no leader.
+        # The "member" role is used with etcd, where nodes can write without a leader.
+        if not status.leader and status.role != "member":
             return False, "The cluster has no leader."
         if not status.writable:
             return False, "The disk is full or failing, so this node is read-only."

@@ -12,7 +12,10 @@ from waypost._server.registry.reads.watches import Watches
 from waypost.model import Revision, ServiceName
 
 BOOKMARK_NS: Final = 10_000_000_000
-"""How often idle watches get the current revision, so that they can resume without a snapshot."""
+"""How often the current revision is sent to idle watchers.
+
+A watcher that knows a recent revision can resume after a reconnect without a full snapshot.
+"""
 
 
 class Observers:
@@ -50,7 +53,7 @@ class Observers:
         self.key_waits.wake_all()
 
     def tick(self, now_ns: int) -> None:
-        """Send bookmarks if they are due."""
+        """Send the current revision to all watchers once every ``BOOKMARK_NS``."""
         if now_ns - self._bookmarked_ns >= BOOKMARK_NS:
             self._bookmarked_ns = now_ns
             self.watches.bookmark()

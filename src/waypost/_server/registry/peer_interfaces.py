@@ -34,7 +34,7 @@ class LogPeers(Protocol):
 
 
 class PeerSecurity(Protocol):
-    """The cluster-wide steps of the admin operations, implemented in ``cluster.security``."""
+    """The security operations that involve all nodes. ``cluster.security`` implements them."""
 
     async def secure(self, *, may_send: bool) -> list[str]: ...
 
@@ -59,11 +59,11 @@ class PeerNodes(Protocol):
         ...
 
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
-        """Take over a connection that began with ``PEER_HELLO``."""
+        """Take over an incoming connection whose first frame was a ``PEER_HELLO``."""
         ...
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
-        """Return the encoded response for a node that is looking for its cluster."""
+        """Handle a bootstrap request from a new node, and return the encoded response."""
         ...
 
     async def handle(self, request: ClusterRequest) -> ClusterState:

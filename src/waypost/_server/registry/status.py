@@ -10,7 +10,10 @@ from waypost._server.registry.sites.all_sites import Sites
 
 
 def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = True) -> NodeStatus:
-    """Return the status of a node. Warnings about clients are included if ``names_clients``."""
+    """Return the status of a node.
+
+    Warnings about individual clients are included only if ``names_clients`` is true.
+    """
     sources = (
         [*node.on_status, node.connection_tracker.warnings] if names_clients else node.on_status
     )

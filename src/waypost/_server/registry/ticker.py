@@ -13,7 +13,10 @@ TICK_S: Final = 0.05
 It is small compared with the shortest lease, and still cheap on an idle node.
 """
 STALL_S: Final = 0.5
-"""A tick this late means that the event loop was blocked and could not receive renewals."""
+"""The delay after which a late tick counts as a stall of the event loop.
+
+The node cannot receive renewals during a stall, so it extends all leases afterward.
+"""
 
 
 class Ticker:

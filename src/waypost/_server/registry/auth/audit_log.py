@@ -35,7 +35,10 @@ log = logging.getLogger("waypost.audit")
 
 FOLDER: Final = "audit"
 FILE_BYTES_MAX: Final = 16 << 20
-"""The size at which a new file is started. Rotation then drops only a small part of the trail."""
+"""The file size at which a new log file is started.
+
+Files are small so that deleting the oldest file discards only a small part of the log.
+"""
 FILES_MAX: Final = 8
 """The number of files to retain, which limits each log to about 128 MiB of disk space."""
 _CHUNK_BYTES: Final = 1 << 20
@@ -46,9 +49,9 @@ _LAST_BYTES: Final = 8 << 20
 This exceeds the length of any line.
 """
 _ABOUT_MAX: Final = 32
-"""The maximum number of subjects, such as keys, per access record. It keeps lines short."""
+"""The maximum number of subjects (such as key names) in one access record, to keep lines short."""
 _ABOUT_CHARS_MAX: Final = 200
-"""The length to which each subject is truncated, because clients control its text."""
+"""The maximum length of a subject. Subjects come from clients, so longer ones are truncated."""
 _encode_lines = msgspec.json.Encoder().encode_lines
 _STORED_NAMES: Final = {"add-credential": "add-proof", "expire-credentials": "end-proofs"}
 """The original names of renamed commands.
@@ -66,9 +69,9 @@ _WITH_FURTHER: Final = ("register", "instance", "entry")
 
 
 class _AccessRecord(msgspec.Struct, gc=False):
-    """One identity's events of one kind within a minute.
+    """An access log entry that counts the events of one kind for one identity in one minute.
 
-    The time, protocol and address are those of the first event.
+    The time, protocol and address are taken from the first of these events.
     """
 
     time: str
@@ -237,7 +240,9 @@ def time_text(unix_ms: int) -> str:
 def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
     """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int and not command.instance.node:
-        instance = command.instance  # This fast path for the most common line is ten times faster.
+        # Fast path for plain registrations, the most common command. It is about ten times faster
+        # than the generic code below.
+        instance = command.instance
         return {
             "what": "register",
             "service": instance.service,

@@ -84,13 +84,16 @@ class ClientInfo:
         self.protocol = protocol
         self.address = address
         self.is_exposed = is_exposed
-        """Whether the connection sends plaintext over the network."""
+        """True if the connection comes from another machine and does not use TLS."""
         self.is_relayed = False
         """Whether the client is a proxy that sends requests on behalf of other clients."""
         self.transport: asyncio.BaseTransport | None = None
         self.principal: Principal | None = None
         self.insecure_reason = ""
-        """The reason why enforcement would reject this client, or empty if it would be accepted."""
+        """The reason why this client would be rejected if authentication were enforced.
+
+        It is empty if the client would be accepted.
+        """
 
     def identify(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
         """Authenticate the client by its token, or by the token hashes of its certificate or login.
@@ -131,7 +134,8 @@ class ClientInfo:
             self.require_tls(None)
             if self.protocol == NATIVE or node.catalog.identities.is_enforced:
                 raise
-            # Third-party clients often still send a token from their previous registry.
+            # Treat the client as anonymous. Third-party clients are often still configured with a
+            # token for the registry that they used before Waypost.
             return None
         self.require_tls(principal)
         return principal
@@ -161,7 +165,7 @@ class ClientInfo:
         )
 
     def count_as_unauthenticated(self) -> None:
-        """Count the connection toward its network's limit until it authenticates.
+        """Count an unauthenticated connection toward the connection limit of its source network.
 
         Raises:
             Overloaded: The network has too many connections.
@@ -246,7 +250,10 @@ class ConnectionTracker:
             del self._recent[next(iter(self._recent))]
 
     def exposed(self, principal: Principal, address: str) -> None:
-        """Record that a token was sent in plaintext, and warn for as long as it is valid."""
+        """Record that a token was sent in plaintext.
+
+        The node's status includes a warning about the token until it is no longer valid.
+        """
         name = principal.identity.name
         if name not in self._exposed:
             log.warning("%s", _exposure(name, address))
@@ -269,12 +276,12 @@ class ConnectionTracker:
         )
 
     def _is_let_in(self, address: str, _: str, insecure_reason: str) -> bool:
-        """Return True if this is a local client that an admin allows without a token."""
+        """Return True if the client is on this machine and local clients need no token."""
         names = self.node.catalog.identities.by_name
         return insecure_reason == "without a token" and is_loopback(address) and LOCAL in names
 
     def warnings(self) -> list[str]:
-        """Return operator warnings about clients, tokens and an unfinished rotation."""
+        """Return warnings about insecure clients, leaked or expiring tokens, and rotations."""
         node = self.node
         found = []
         if node.catalog.mode == "mixed":

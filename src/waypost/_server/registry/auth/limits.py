@@ -22,9 +22,15 @@ UNFINISHED_BYTES_MAX: Final = 16 << 20
 It fits several large requests but stops a client from exhausting memory with slow uploads.
 """
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
-"""One identity's share of the pending commands. An eighth leaves most of the queue to others."""
+"""The maximum number of pending commands per identity.
+
+It is an eighth of the node's limit, so that one identity cannot fill the write queue.
+"""
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
-"""One identity's share of the pending bytes. An eighth leaves most of the queue to others."""
+"""The maximum total size of the pending commands of one identity.
+
+It is an eighth of the node's limit, so that one identity cannot fill the write queue.
+"""
 _SECOND_NS: Final = 1_000_000_000
 """One second, the window of the write rate limit."""
 
@@ -55,7 +61,7 @@ class Usage:
         self._writes_left = limits.writes
 
     def take(self, what: str, limit: int, count: int = 1) -> None:
-        """Reserve ``count`` units of a resource, or raise ``Overloaded`` beyond ``limit``."""
+        """Reserve ``count`` units of a resource. Raise ``Overloaded`` if that exceeds ``limit``."""
         if count > 0 and self._taken[what] + count > limit:
             raise self._too_many(what, limit)
         self._taken[what] += count
@@ -64,7 +70,11 @@ class Usage:
         self._taken[what] -= count
 
     def begin_write(self, commands: int, size: int) -> None:
-        """Count a write as pending until ``end_write``, or raise ``Overloaded`` at a limit."""
+        """Count a write as pending until ``end_write`` is called.
+
+        Raises:
+            Overloaded: The client has too many pending writes or has exceeded its write rate.
+        """
         if self._waiting_commands >= _WAITING_COMMANDS_MAX:
             raise self._too_many("pending writes", _WAITING_COMMANDS_MAX, 0.1)
         if self._waiting_bytes >= _WAITING_BYTES_MAX:
@@ -82,7 +92,8 @@ class Usage:
     def _begin_second(self) -> None:
         """Start the next rate limit window, or raise ``Overloaded`` if it is too early.
 
-        A large write is accepted in full, and its excess delays the next window.
+        A large write may exceed the budget of a window. The next window then starts proportionally
+        later, so the average rate stays within the limit.
         """
         limit, now_ns = self.limits.writes, self._clock()
         due_ns = self._second_ns + _SECOND_NS * (limit - self._writes_left) // limit
@@ -102,7 +113,10 @@ class Usage:
 
 @contextmanager
 def share_of(usage: Usage | None, what: str, of_all: int) -> Generator[None]:
-    """Hold one of an API's ``of_all`` slots. A single identity may hold at most half of them."""
+    """Reserve one unit of a limited resource for the duration of the ``with`` block.
+
+    ``of_all`` is the total number of units. A single identity may use at most half of them.
+    """
     if usage is not None:
         usage.take(what, of_all // 2)
     try:

@@ -107,9 +107,10 @@ class Principal:
         self.protocol = self.address = ""
         """The client's protocol and host, which are recorded in the audit log."""
         self.is_limited = False
-        """Whether grants are checked.
+        """True if requests are checked against the identity's grants.
 
-        They are also checked in mixed mode, so that a missing grant is noticed before enforcement.
+        Grants are already checked in mixed mode, where tokens are still optional, so that operators
+        notice a missing grant before they enforce authentication.
         """
         self.usage: Usage | None = None
         """The counters that this principal's requests are charged to, or None if it has no limits.
@@ -128,7 +129,10 @@ class Principal:
         return next((p.until_ms for p in self.identity.credentials if p.sha256 == self.sha256), 0)
 
     def may_operate(self, service: ServiceName) -> bool:
-        """Return True if the principal may operate a service. An empty name means all services."""
+        """Return True if the principal is an admin or has the ``operate`` grant for a service.
+
+        An empty service name checks for the grant on all services.
+        """
         grants = self.identity.grants
         return grants.admin or covers(grants.operate, service)
 
@@ -186,7 +190,8 @@ class Principal:
                 return
         write = _PrincipalWrite(self, commands, len(part), owner, origin, protocol, is_second)
         if origin is not None:
-            # Give the retry a different origin, or deduplication would replay the first rejection.
+            # Writes are deduplicated by their origin. A retry needs a different origin, or it would
+            # be treated as a duplicate and receive the same rejection as the first attempt.
             origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
         self._node.offer(part, whole, write, request_id, origin, protocol)
 
@@ -206,9 +211,10 @@ class OperatorPrincipal(Principal):
         self, node: WritingNode, token: str = "", *, protocol: str = "", uid: int = NO_USER
     ) -> None:
         self.changes_of_secret = 0
-        """The number of secret changes that this operator is waiting for.
+        """The number of changes to the cluster secret that this operator has in progress.
 
-        A change invalidates the token, but the operator must still receive the response.
+        Changing the secret invalidates the operator's token. The token is not rechecked while this
+        count is nonzero, so that the operator still receives the response.
         """
         self._token = token
         """The operator token, which is valid as long as the secret that signed it.
@@ -225,8 +231,13 @@ class OperatorPrincipal(Principal):
         self.identity = _OPERATOR
 
 
-class _PrincipalWrite(msgspec.Struct):  # No gc=False, because this forms a cycle with the node.
-    """Wraps the owner of a write to release its usage and to retry after an identity change."""
+# Garbage collection stays enabled, because instances form a reference cycle with the node.
+class _PrincipalWrite(msgspec.Struct):
+    """A pending write that was submitted on behalf of a principal.
+
+    It intercepts the result in order to update the principal's usage counters, and to retry the
+    write if the identity changed before the write was applied.
+    """
 
     principal: Principal
     commands: list[Command]
@@ -237,7 +248,7 @@ class _PrincipalWrite(msgspec.Struct):  # No gc=False, because this forms a cycl
     is_second: bool
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """Pass the outcomes to the owner, or retry once if the identity has changed."""
+        """Pass the outcomes on to the submitter, or retry once if the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         first = outcomes[0]
@@ -260,7 +271,7 @@ class _PrincipalWrite(msgspec.Struct):  # No gc=False, because this forms a cycl
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Release the write's usage and pass the error to the owner."""
+        """Stop counting the write as pending, and pass the error on to its submitter."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         self.owner.failed(request_id, error)

@@ -40,11 +40,14 @@ class ConsensusEvent(msgspec.Struct, omit_defaults=True):
     index: int = 0
     """The log index of a traced write."""
     on_disk_ms: dict[str, float] = {}
-    """For each member, the time until the leader learned that the entry was on that member's disk.
+    """The replication latency of a traced write for each member, in milliseconds.
+
+    It is measured from the proposal until the leader sees that the member has stored the entry.
     """
     committed_ms: float | None = None
     id: str = ""
-    """An identifier that stays the same across responses."""
+    """A stable identifier, which lets clients recognize an event that they have already received.
+    """
 
 
 class ConsensusTrace:

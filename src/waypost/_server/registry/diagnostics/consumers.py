@@ -1,6 +1,7 @@
-"""Track which consumers watch each service on this node, and sample their instance choices.
+"""Track which consumers watch each service, and sample their load-balancing decisions.
 
-A consumer reports a call only on request, and samples are requested only while a user views them.
+A consumer reports a decision only when the node requests a sample. The node requests samples only
+while a user is viewing them.
 """
 
 from collections import Counter
@@ -22,7 +23,10 @@ MISSED_MS: Final = 3_600_000
 An hour gives an operator time to notice, without listing retired services forever.
 """
 EMPTIED_MAX: Final = 200
-"""The maximum number of emptied services to track, so that short-lived names cannot fill memory."""
+"""The maximum number of services that are remembered after losing their last instance.
+
+The limit keeps short-lived service names from exhausting memory.
+"""
 SAMPLED_CONSUMERS_MAX: Final = 16
 """The number of consumers sampled per request, which keeps sampling cheap for popular services."""
 SAMPLE_BYTES_MAX: Final = 65_536
@@ -71,8 +75,10 @@ class Consumers:
     def __init__(self) -> None:
         self.by_service: dict[ServiceName, dict[Consumer, None]] = {}
         self._emptied: dict[ServiceName, int] = {}
-        """The services that lost their last instance, each with the Unix time in milliseconds until
-        which it is reported even without watchers.
+        """The services that have lost their last instance.
+
+        Each value is a Unix time in milliseconds. Until then, the service is reported as missing
+        even if no client watches it.
         """
 
     def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
@@ -80,7 +86,8 @@ class Consumers:
             protocols = {
                 service: author.protocol for service, _, author, _ in applied.entry.changes
             }
-            # A service that was explicitly deregistered may just be retired.
+            # If the last instance was deregistered explicitly, the service may have been retired on
+            # purpose. It is then reported as missing only while clients still watch it.
             for service in emptied:
                 self._emptied.pop(service, None)
                 self._emptied[service] = (
@@ -90,7 +97,7 @@ class Consumers:
                 del self._emptied[next(iter(self._emptied))]
 
     def missing(self, catalog: Catalog, wall_ms: int) -> list[ServiceName]:
-        """Return the services that lost their last instance recently or are still being watched."""
+        """Return the services without instances that became empty recently or are still watched."""
         wanted = (
             name
             for name, until_ms in self._emptied.items()
@@ -115,8 +122,8 @@ class Consumers:
     def samples(self, service: ServiceName) -> list[SampledCall]:
         """Return the latest sampled calls to a service, and request new samples.
 
-        A request to an idle consumer stays pending, so the next call samples other consumers
-        instead.
+        An idle consumer does not respond until it makes a call. Consumers with an outstanding
+        request are skipped, so repeated invocations eventually reach the active consumers.
         """
         consumers = list(self.by_service.get(service, ()))
         for each in [each for each in consumers if not each.is_requested][:SAMPLED_CONSUMERS_MAX]:

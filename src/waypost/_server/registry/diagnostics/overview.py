@@ -26,7 +26,10 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Query, Revision
 
 _SILENT_MS: Final = 1_000
-"""A member is shown as away after this long without contact, which is many missed heartbeats."""
+"""The time without contact after which a member is reported as "away".
+
+It spans many heartbeat intervals, so a single late heartbeat has no effect.
+"""
 
 
 class ConsensusReport(msgspec.Struct, frozen=True):
@@ -44,7 +47,7 @@ class Graph(msgspec.Struct, frozen=True):
 
 
 class SampledCalls(msgspec.Struct, frozen=True):
-    """Sampled load-balancing decisions. Each request also triggers the next round of samples."""
+    """A sample of the load-balancing decisions that the consumers of a service have made."""
 
     calls: list[SampledCall]
 
@@ -56,13 +59,13 @@ def _may_operate(service: str) -> bool:
 
 class Diagnostics:
     def __init__(self, node: Node, visible: Callable[[], ReadView]) -> None:
-        """Create the diagnostics. ``visible`` returns the view of the current task's principal."""
+        """Initialize the object. ``visible`` returns the read view for the current principal."""
         self._node = node
         self._visible = visible
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
-        """The most recent query and its result per service.
+        """The most recent query and, for each service, whether it matched.
 
-        The console repeats a query every second.
+        The result is cached because the web console repeats the same query every second.
         """
 
     async def history(self, request: wire.Inspect) -> PastChanges:

@@ -51,9 +51,9 @@ class CheckOperations:
     def checks_from(
         self, client: str, checks: Iterable[Check], principal: Principal | None = None
     ) -> tuple[Check, ...]:
-        """Return copies of the checks that record the client address they were registered from.
+        """Return copies of the checks with ``registered_from`` set from the client's address.
 
-        Every API must call this, because a client could otherwise forge ``registered_from``.
+        Every API must call this method, because a client could otherwise forge ``registered_from``.
         ``client`` is empty if the request came through a proxy.
         """
         principal = principal or PRINCIPAL.get()

@@ -92,7 +92,10 @@ class IdentityOperations:
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
-        """Return the last ``ago_ms`` of the audit log, or the access log if ``of_this_node``."""
+        """Return the audit log lines of the last ``ago_ms`` milliseconds.
+
+        If ``of_this_node`` is true, return the lines of this node's access log instead.
+        """
         self._require_admin()
         trail = self._node.audit_trail
         if trail is None:
@@ -144,7 +147,9 @@ class IdentityOperations:
             raise Rejected(
                 "This registry does not use a cluster secret. Run 'waypost secure' first."
             )
-        if self._node.catalog.mode == "open":  # In open mode, any client can make itself an admin.
+        # In open mode, any client can make itself an admin, so admin rights are not sufficient
+        # here.
+        if self._node.catalog.mode == "open":
             _require_operator("share the secret of an open registry")
         if request.operation == "rotate-secret":
             return await security.rotate(request.secret, request.without, request.learners)
@@ -202,7 +207,8 @@ def _refuse_lockout(clients: list[str]) -> None:
 def _ends_implied(request: AccessRequest) -> bool:
     """Return True if the request revokes a built-in identity.
 
-    Deleting a built-in identity would restore its default grants, so it must be emptied instead.
+    Deleting a built-in identity would restore its default grants. It is therefore revoked by
+    replacing its grants with an empty set.
     """
     return request.operation == "revoke" and request.name in IMPLIED
 

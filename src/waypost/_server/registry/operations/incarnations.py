@@ -24,7 +24,10 @@ from waypost.model import InstanceId, ServiceName
 def validate_incarnation(
     catalog: CatalogReader, service: ServiceName, instance_id: InstanceId, incarnation: int
 ) -> None:
-    """Raise ``Superseded`` if the instance has a newer incarnation. 0 matches any incarnation."""
+    """Raise ``Superseded`` if the registered instance is newer than ``incarnation``.
+
+    The check is skipped if ``incarnation`` is 0.
+    """
     record = (catalog.service(service) or {}).get(instance_id)
     if record is not None and 0 < incarnation < record.instance.incarnation:
         unwrap(superseded(instance_id, incarnation, record.instance.incarnation))
@@ -41,7 +44,8 @@ def with_new_incarnation(
     if row is None or has_address_of(row, given):
         return command
     newest = max(catalog.serial, catalog.revision)
-    # If a client has claimed the highest number, only the session distinguishes incarnations.
+    # The catalog assigns a new incarnation itself if the session differs, so one is only needed for
+    # the same session. The number cannot be increased beyond INCARNATION_MAX.
     if register.session == unpack(row).session and newest < INCARNATION_MAX:
         given = msgspec.structs.replace(given, incarnation=newest + 1)
         register = msgspec.structs.replace(register, instance=given)

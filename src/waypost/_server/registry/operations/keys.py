@@ -73,7 +73,7 @@ class KeyOperations:
     """The key-value operations that a node exposes to its APIs."""
 
     def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
-        """Create the operations. ``visible`` returns the view of the current task's principal."""
+        """Initialize the object. ``visible`` returns the read view for the current principal."""
         self._node = node
         self._visible = visible
         self._write = write
@@ -147,7 +147,9 @@ class KeyOperations:
             )
         )
         done = await self._write(commands)
-        if lease_ms:  # Track the lease even if the lock session was rejected, so that it expires.
+        # The lease was created even if opening the lock session failed. Track it in either case, or
+        # it would never expire.
+        if lease_ms:
             node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
             )
@@ -165,7 +167,9 @@ class KeyOperations:
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
         lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
-        if lock_session is None:  # The session may have just been opened on another node.
+        # The session may have just been opened on another node, so catch up with the log and look
+        # it up again.
+        if lock_session is None:
             await self._node.barrier()
             lock_session = self._open_one(lock_session_id)
         if lock_session.ttl_ms:
@@ -181,7 +185,8 @@ class KeyOperations:
         session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
         if session is None:
             return
-        # Older versions granted shorter leases, which are replaced below.
+        # A session that was created by an older version has a shorter lease. In that case, skip
+        # this block and attach the session again with the current lease duration.
         if session.ttl_ms == lease_ms:
             if held is not None:
                 return
@@ -189,12 +194,15 @@ class KeyOperations:
                 try:
                     await node.peers.call_owner(session.node, session_id)
                 except (Unavailable, UnknownSession):
-                    pass  # The owner is unreachable or is expiring the session, so take it over.
+                    # The owning node is unreachable or is expiring the session. This node takes
+                    # over the session below.
+                    pass
                 else:
                     return
         done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
         if self._visible().catalog.lock_sessions.find(lock_session.id) is None:
-            await self._write([Detach(session_id)])  # The lock session closed in the meantime.
+            # The lock session was closed during the write, so remove the lease again.
+            await self._write([Detach(session_id)])
             return
         node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
 

@@ -47,11 +47,12 @@ class Reachability:
         except TimeoutError:
             return Verified(False, f"{target} did not respond within 1 s.{hint}", seen_as)
         except OSError as error:
-            # Use the system's message, because event loops word the same error differently.
+            # Prefer the operating system's message, because the error text differs between event
+            # loop implementations.
             number = error.errno or 0
             why = os.strerror(number) if number > 0 else error.strerror or str(error)
             return Verified(False, f"Cannot connect to {target} ({why.lower()}).{hint}", seen_as)
-        # The host has a label that IDNA forbids (RFC 5891, section 4.4).
+        # Raised if the host name cannot be encoded with IDNA (RFC 5891, section 4.4).
         except UnicodeError as error:
             return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
         return Verified(True, "", seen_as)

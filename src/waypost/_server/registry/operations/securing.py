@@ -17,7 +17,7 @@ from waypost.errors import Invalid, Unavailable
 log = logging.getLogger("waypost.server")
 
 _AGAIN_S: Final = 0.02
-"""The interval between checks. It is short because it adds to the startup time."""
+"""How often to check whether the registry is secured. A longer interval would delay startup."""
 
 
 async def wait_until_secured(node: Node, write: Write) -> None:

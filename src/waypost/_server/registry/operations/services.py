@@ -129,7 +129,11 @@ class NodeRegistry:
         return self.view(Principal(self._node, b"", identity))
 
     def _visible(self) -> ReadView:
-        """Return the current principal's view, so that error messages reveal no hidden data."""
+        """Return the read view for the current principal.
+
+        Operations use this view so that their error messages do not reveal data that the principal
+        may not read.
+        """
         return self.view(PRINCIPAL.get())
 
     # Writes
@@ -173,18 +177,23 @@ class NodeRegistry:
         elif session:
             commands.insert(0, Attach(session, self._node.name, ttl_ms, grace_ms))
         done = await self.write(commands)
-        if len(commands) == 2:  # The session exists even if the registration was rejected.
+        # An Attach command was included. It creates the session even if the registration is
+        # rejected, so the lease must be tracked in either case.
+        if len(commands) == 2:
             self._node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
             )
         try:
             return Registered(done.revision, unwrap(done.outcomes[-1]))
-        except UnknownSession:  # Another node has just expired the session.
+        # Another node has just expired the session. Forget it and retry below.
+        except UnknownSession:
             self._node.sessions.ended(session)
         except Superseded:
             if instance.incarnation:
                 raise
-            await self._node.barrier()  # Another process has just registered this id elsewhere.
+            # Another process has just registered the same id through another node. Catch up with
+            # the log and retry below.
+            await self._node.barrier()
         return await self.register(
             instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
         )
@@ -196,7 +205,9 @@ class NodeRegistry:
         try:
             record = self._visible().record(service, instance_id)
         except (UnknownService, UnknownInstance):
-            await self._node.barrier()  # The instance may have just registered on another node.
+            # The instance may have just been registered through another node, so catch up with the
+            # log and look it up again.
+            await self._node.barrier()
             record = self._visible().record(service, instance_id)
         validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
         if record.session == "":
@@ -234,7 +245,8 @@ class NodeRegistry:
         """Remove an instance. An incarnation of 0 matches any incarnation."""
         commands: list[Command] = [Deregister(service, instance_id, incarnation)]
         lease = _lease_of(service, instance_id)
-        # A newer incarnation may share this session, so deregistering an older one must not end it.
+        # All incarnations of an instance share one session. End it only if no specific incarnation
+        # was requested, because a newer incarnation may still be using it.
         if not incarnation and self._node.catalog.sessions.find(lease) is not None:
             commands.append(Detach(lease))
         done = await self.write(commands)
@@ -279,7 +291,8 @@ class NodeRegistry:
         The wait ends after ``deadline_ms``. The result counts the watchers that have not confirmed.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
-        # Use the record's revision, because the write is a no-op if it was already draining.
+        # Wait for the revision of the instance's record, not that of the write. If the instance was
+        # already draining, the write changed nothing and watchers are not notified of it.
         revision = self._visible().record(service, instance_id).revision
         here, peers = self._node.observers.watches.all_seen, self._node.peers
         if peers is None:
@@ -292,7 +305,7 @@ class NodeRegistry:
         return Drained(revision, watchers + watchers_there, unseen + unseen_there)
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
-        """Return a draining instance to service. Do nothing if it is not draining."""
+        """Mark a draining instance as passing again. Do nothing if it is not draining."""
         require(SetHealth(service, instance_id, "passing"))
         await self._node.barrier()
         validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
@@ -335,7 +348,7 @@ class NodeRegistry:
         return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
 
     async def cluster(self, request: ClusterRequest) -> ClusterState:
-        """Return or change the cluster's membership."""
+        """Handle a request to list or change the members of the cluster."""
         require_request(wire.CLUSTER, "view or change cluster members")
         peers = self._node.peers
         if peers is None:
@@ -374,7 +387,7 @@ class NodeRegistry:
         return status_of(self._node, self._sites, names_clients=may_see_details)
 
     def is_ready(self) -> tuple[bool, str]:
-        """Return whether this node accepts writes, together with the reason."""
+        """Return whether this node accepts writes, and a message that describes its state."""
         return self._node.is_ready()
 
     @property

@@ -17,7 +17,10 @@ from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revis
 
 
 class ServiceCounts(Protocol):
-    """The number of services and instances, including hidden ones. It is used to size caches."""
+    """The total numbers of services and instances, which are used to size caches.
+
+    The counts are not filtered by the principal's grants.
+    """
 
     @property
     def instance_count(self) -> int: ...

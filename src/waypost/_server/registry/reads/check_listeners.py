@@ -14,7 +14,10 @@ class LocalChecks(Protocol):
     """The runner of the health checks that are assigned to this node."""
 
     def reported(self, keys: Mapping[CheckKey, bool]) -> None:
-        """Handle the checks that a log entry updated. True marks a check that was re-registered."""
+        """Handle the checks that a log entry updated.
+
+        ``keys`` maps each check to True if the check was registered again, and to False otherwise.
+        """
         ...
 
     def update_aliases(self, services: Iterable[ServiceName]) -> None:
@@ -22,7 +25,10 @@ class LocalChecks(Protocol):
         ...
 
     async def renew_ttl(self, state: CheckState) -> bool:
-        """Renew an unchanged TTL check. Return False if the node that owns it was not notified."""
+        """Restart the TTL of a check whose status has not changed.
+
+        Return False if the renewal could not be delivered to the node that tracks the TTL.
+        """
         ...
 
 

@@ -39,11 +39,14 @@ class ReadWaiter(Protocol):
 
 
 _Waiter = tuple[float, ReadWaiter]
-"""A pending read, preceded by its deadline in seconds."""
+"""A pending read, as a tuple of its deadline in seconds and the object to notify."""
 
 
 class LinearizableReads:
-    """The read rounds of one node. Rounds use negative request ids, and appends positive ones."""
+    """Groups linearizable reads into rounds, each of which is confirmed by one log barrier.
+
+    Barriers use negative request ids to distinguish them from writes, whose ids are positive.
+    """
 
     def __init__(self, start_read: Callable[[int], None], timers: Timers) -> None:
         self._start_read = start_read

@@ -50,7 +50,7 @@ class Reader(Protocol):
 
     @property
     def is_slow(self) -> bool:
-        """Whether the reader's buffer is full, which pauses delivery until ``catch_up``."""
+        """True if the reader's buffer is full. Delivery pauses until ``catch_up`` is called."""
         ...
 
     def send_snapshot(self, revision: int, records: Records) -> None:
@@ -74,16 +74,16 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     may_be_ahead: bool = False
     """Whether the start revision may come from another node of the same cluster."""
     sees_by: bool = False
-    """Whether changes name their author."""
+    """True if each change should include the identity that made it."""
     only: Collection[ServiceName] = ()
-    """If not empty, the only services to include in the snapshots of a watch on all services."""
+    """The services to include in snapshots when watching all services. Empty means no filter."""
     holds_other_sites: bool = False
     """Whether the client has cached instances of other sites."""
     shows: Callable[[ServiceName], bool] = lambda _: True
-    """The visibility filter.
+    """A predicate that returns True if the client may see a service.
 
-    It is applied to each change, because a name such as ``orders.b`` can start to resolve to a
-    hidden service.
+    It is evaluated for every change, because a site-qualified name such as ``orders.b`` can later
+    resolve to a different service that the client may not see.
     """
 
 
@@ -97,11 +97,13 @@ class Watcher:
         """Whether the watcher may see the author of each change."""
         self.service = service
         self.only: Collection[str] = ()
-        """If not empty, the only services to include in the snapshots of a watch on all services.
+        """The services to include in snapshots when watching all services. Empty means no filter.
         """
         self.reader = reader
         self.confirms = confirms
-        """Whether the watcher confirms revisions. If not, a revision counts as applied once sent.
+        """True if the watcher acknowledges the revisions that it has applied.
+
+        Otherwise a revision is considered applied as soon as it has been sent.
         """
         self.sent = 0
         self.seen = 0
@@ -154,7 +156,9 @@ class Watches:
         elif 0 < since <= self._catalog.revision:
             watcher.sent = watcher.seen = since
             self._bring_up(watcher)
-        else:  # A future revision comes from before a restore or from a different registry.
+        # The client has no revision, or its revision is ahead of this node. The latter happens
+        # after a restore from backup, or if the revision came from a different registry.
+        else:
             self._send_snapshot(watcher)
         return watcher
 

@@ -32,12 +32,16 @@ one grace period without a renewal.
 PINGS_PER_LEASE: Final = 3
 """The number of ping intervals per lease. With three, one lost ping does not expire a session."""
 API_RESPONSE_NS: Final = 1_000_000_000
-"""How long reconciliation waits for the API that attached or ended a session.
+"""How long to wait before reconciling a changed session with the catalog.
 
-The API normally receives the outcome much sooner and updates the session itself.
+The API handler that attached or ended the session normally updates it much sooner. Reconciliation
+is only a fallback.
 """
 _RETRY_NS: Final = 1_000_000_000
-"""The delay before retrying a failed ``Suspect`` or ``Expire``. It leaves time for an election."""
+"""The delay before retrying a failed ``Suspect`` or ``Expire`` command.
+
+It is long enough for the cluster to elect a new leader.
+"""
 _STALE_MAX: Final = 1_024
 """The number of extra stale heap entries to tolerate, so that small heaps are rarely rebuilt."""
 
@@ -67,9 +71,10 @@ class SessionConnection(Protocol):
         ...
 
     def superseded(self, record: Record, by: int) -> None:
-        """Notify the connection that the incarnation ``by`` has taken over one of its instances.
+        """Notify the connection that one of its instances was replaced by another registration.
 
-        ``by`` may equal the record's own incarnation.
+        ``by`` is the incarnation of the new registration. It may equal the incarnation of
+        ``record``.
         """
         ...
 
@@ -114,7 +119,10 @@ class OwnedSessions:
         self._held: dict[str, OwnedSession] = {}
         self._unchecked: list[SessionId] = []
         self._left_to_apis: deque[tuple[int, SessionId]] = deque()
-        """The sessions that an API may still be handling, each with a deadline for reconciliation.
+        """A queue of (deadline, session id) pairs for sessions that have recently changed.
+
+        Reconciliation is delayed until the deadline, because an API handler may still be updating
+        the session.
         """
         self._heap: list[tuple[int, int, str, Attachment]] = []
         self._pushes = 0
@@ -146,7 +154,9 @@ class OwnedSessions:
         if before is not None and before.connection not in (None, connection):
             before.connection.session_moved()
         self._held[session] = held
-        self._unchecked.append(session)  # Later entries may already have changed the session.
+        # Later log entries may already have changed the session, so compare it with the catalog on
+        # the next tick.
+        self._unchecked.append(session)
         first_ns = min(held.ttl_ns // PINGS_PER_LEASE, _trusted_ns(held))
         self._push(held, held.last_contact_ns + first_ns)
         return held
@@ -160,11 +170,11 @@ class OwnedSessions:
         self._held.pop(session, None)
 
     def changed(self, sessions: Iterable[SessionId]) -> None:
-        """Queue the sessions that a log entry attached or ended for reconciliation."""
+        """Queue sessions for reconciliation after a log entry has attached or ended them."""
         self._unchecked.extend(sessions)
 
     def reconcile_changed(self, find: Find, now_ns: int) -> None:
-        """Adopt or release each changed session, according to its owner in the catalog."""
+        """Start or stop tracking each changed session, depending on which node now owns it."""
         changed, self._unchecked = self._unchecked, []
         for session_id in changed:
             session = find(session_id)
@@ -177,7 +187,11 @@ class OwnedSessions:
             self._reconcile(session_id, find(session_id), now_ns)
 
     def reconcile(self, find: Find, here: Iterable[Session], now_ns: int) -> None:
-        """Adopt the sessions in ``here`` and release all others. New sessions get a full lease."""
+        """Make the tracked sessions match the catalog.
+
+        ``here`` contains the sessions that the catalog assigns to this node. Newly tracked sessions
+        get a full lease, and sessions that have ended or moved to another node are dropped.
+        """
         for session_id in list(self._held):
             self._reconcile(session_id, find(session_id), now_ns)
         for session in here:
@@ -198,19 +212,19 @@ class OwnedSessions:
             )
 
     def superseded(self, record: Record, by: int) -> None:
-        """Notify the connection that registered an instance that the instance was taken over."""
+        """Notify an instance's connection that another registration has replaced the instance."""
         held = self._held.get(record.session)
         if held is not None and held.connection is not None:
             held.connection.superseded(record, by)
 
     def moved(self, session: str) -> None:
-        """Release a session that has moved or ended, and notify its connection."""
+        """Stop tracking a session that has moved or ended, and notify its connection."""
         held = self._held.pop(session, None)
         if held is not None and held.connection is not None:
             held.connection.session_moved()
 
     def expired(self, session: str, attachment: Attachment) -> None:
-        """Release a session after its ``Expire`` command is applied, and notify its connection."""
+        """Stop tracking a session that has expired, and notify its connection."""
         held = self._held.get(session)
         if held is not None and held.attachment == attachment:
             del self._held[session]
@@ -232,14 +246,17 @@ class OwnedSessions:
         self._push(held, held.deadline_ns)
 
     def check_again(self, session: str, now_ns: int) -> None:
-        """Schedule another check of a session after a command about it failed to commit."""
+        """Schedule another lease check after a ``Suspect`` or ``Expire`` command has failed."""
         held = self._held.get(session)
         if held is not None:
             held.is_expiring = False
             self._push(held, now_ns + _RETRY_NS)
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
-        """Extend every lease by the length of a stall, during which no renewals were received."""
+        """Extend every lease by the time for which the event loop was blocked.
+
+        The node could not receive renewals during that time.
+        """
         for held in self._held.values():
             held.last_contact_ns = min(now_ns, _last_contact(held) + for_ns)
             held.deadline_ns += for_ns
@@ -293,7 +310,10 @@ class OwnedSessions:
             self._forget_stale()
 
     def _forget_stale(self) -> None:
-        """Drop the heap entries of old attachments, which could otherwise remain for a day."""
+        """Remove the heap entries of sessions that have ended or were attached again.
+
+        Such entries would otherwise stay in the heap until their deadline, which can be a day away.
+        """
         held = self._held
         self._heap = [
             entry

@@ -1,9 +1,9 @@
-"""Decide when sessions expire, both on this node and, as the leader, on lost nodes.
+"""Decide when sessions expire.
 
 Each node tracks the sessions attached to it (see ``leases``). The leader also expires the sessions
 of unreachable nodes (see ``lost_nodes``).
 
-A node that is cut off expires no leases. It redirects its clients, because other nodes may still
+A node without a quorum expires no leases. It redirects its clients, because other nodes may still
 have a quorum. When the node regains a quorum, every session gets a full lease, since its client may
 have been unable to renew anywhere.
 """
@@ -35,7 +35,9 @@ SWEEP_NS: Final = 1_000_000_000
 It keeps the leader from proposing one on every tick.
 """
 MOVE_NS: Final = 2_000_000_000
-"""How often a node that is cut off redirects its clients. The pause gives them time to reconnect.
+"""How often a node without a quorum redirects its clients to other nodes.
+
+The interval gives the clients time to reconnect.
 """
 STARTING_NS: Final = 8_000_000_000
 """How long a node waits after startup before it redirects clients.
@@ -93,7 +95,7 @@ class Liveness:
         self._swept_ns = self._ended_ns = 0
 
     def leads(self, now_ns: int) -> None:
-        """Start tracking lost nodes after this node has become the leader."""
+        """Start monitoring the other nodes for failures after this node has become the leader."""
         self._lost_nodes.begin(now_ns)
 
     def reconcile(self, now_ns: int) -> None:
@@ -102,14 +104,18 @@ class Liveness:
         self.sessions.reconcile(catalog.sessions.find, self._sessions_of(name), now_ns)
 
     def applied(self, applied: Applied) -> None:
-        """Handle the sessions and instances that a log entry moved or took over."""
+        """Update the tracked sessions after a log entry has been applied."""
         self.sessions.changed(applied.reattached)
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
     def stalled(self, for_ns: int, now_ns: int) -> None:
-        """Extend every lease by the length of a stall, during which no renewals were received."""
-        # A stall looks like a lost quorum, so delay redirecting the clients.
+        """Extend every lease by the time for which the event loop was blocked.
+
+        The node could not receive renewals during that time.
+        """
+        # After the event loop was blocked, the node appears to have lost its quorum until it has
+        # read the queued peer messages. Postpone redirecting clients to give it time to do so.
         self._moved_ns = max(self._moved_ns, now_ns)
         self.sessions.stalled(for_ns, now_ns)
         self._lost_nodes.stalled(for_ns)
@@ -157,7 +163,8 @@ class Liveness:
 
     def _propose(self, command: Command) -> None:
         if self._node.is_cut_off and isinstance(command, Expire | Suspect):
-            # The client may have disconnected only because this node redirected it.
+            # Don't suspect or expire a session without a quorum. Its client may have disconnected
+            # only because this node redirected it, so check again later.
             self.sessions.check_again(command.session, self._node.now_ns())
             return
         self._node.writes.offer(

@@ -18,17 +18,23 @@ from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 
 LOOK_NS: Final = 250_000_000
-"""How often the leader checks for lost nodes. This is half of the shortest lease."""
+"""How often the leader checks for unreachable nodes. This is half of the shortest lease."""
 LIST_AGAIN_NS: Final = 5_000_000_000
-"""How often a lost node's sessions are listed again, in case a delayed command has added one.
+"""How often the leader reloads the list of an unreachable node's sessions.
 
-Listing takes time proportional to the number of sessions, so it is not done on every check.
+A delayed command may have added a session in the meantime. Reloading takes time proportional to the
+number of sessions, so it is not done on every check.
 """
 EXPIRED_AT_ONCE_MAX: Final = 1_000
-"""The maximum number of sessions to expire per node and check, to avoid flooding the write queue.
+"""The maximum number of sessions of one node that are expired in a single check.
+
+The limit prevents the expirations from flooding the write queue.
 """
 SILENT_NS: Final = 500_000_000
-"""The time without contact after which a node's sessions are checked. No lease is shorter."""
+"""The time without contact after which the leader starts checking a node's sessions.
+
+It equals the shortest possible lease, so no session can be due earlier.
+"""
 
 
 class NodeSessions:
@@ -57,7 +63,7 @@ class _Lost:
 
 
 class LostNodes:
-    """Expires the sessions of lost nodes while this node is the leader."""
+    """Expires the sessions of unreachable nodes while this node is the leader."""
 
     def __init__(self, me: str, owners: NodeSessions, propose: Callable[[Command], None]) -> None:
         self._me = me
@@ -73,12 +79,12 @@ class LostNodes:
         self._lost.clear()
 
     def stalled(self, for_ns: int) -> None:
-        """Exclude the length of a stall from the timeouts."""
+        """Extend all timeouts by the time for which the event loop was blocked."""
         self._since_ns += for_ns
         self._lost.clear()
 
     def tick(self, now_ns: int) -> None:
-        """Expire the sessions of lost nodes whose leases have run out."""
+        """Expire the sessions whose node has been unreachable for longer than their lease."""
         if now_ns - self._looked_ns < LOOK_NS:
             return
         self._looked_ns = now_ns

@@ -1,4 +1,5 @@
-"""A node's copies of other sites, and name resolution across sites (see ``docs/sites.md``).
+"""Cache the instances of remote sites, and resolve service names across sites.
 
-None of this state is written to the log. Start reading at ``lookup.py``.
+A site is a separate registry, such as one in another data center (see ``docs/sites.md``). None of
+this state is written to the log. Start reading at ``lookup.py``.
 """

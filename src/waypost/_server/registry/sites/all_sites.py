@@ -23,7 +23,7 @@ Clients choose the combinations of sites, and each combination has its own cache
 
 
 class MergedSites:
-    """The catalog, cached responses and watches for names that spill over to other sites."""
+    """The catalog, response cache and watches that combine local and remote instances."""
 
     def __init__(self, node: Node, lookups: Lookups) -> None:
         self.lookups = lookups
@@ -33,7 +33,7 @@ class MergedSites:
 
 
 class Sites:
-    """The local site and the copies of all other sites."""
+    """The local site and this node's read-only replicas of all remote sites."""
 
     def __init__(self, node: Node, own_name: str, others: Iterable[Site]) -> None:
         self._node = node
@@ -44,7 +44,7 @@ class Sites:
         self.find = self.merged().lookups.find
         """Resolve a name across sites, without checking grants."""
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
-        """Callbacks that receive the names whose resolution may have changed."""
+        """Callbacks that receive the service names whose instances may have changed at any site."""
         for site in self.others.values():
             site.on_change = partial(self.changed, site.name)
             site.on_first_snapshot = self.merged().watches.look_at_all
@@ -52,7 +52,11 @@ class Sites:
         node.on_status.append(self.warnings)
 
     def merged(self, always: frozenset[str] = frozenset()) -> MergedSites:
-        """Return the merged state that includes all instances of the sites in ``always``."""
+        """Return the merged catalog, cache and watches for a set of sites.
+
+        The instances of the sites in ``always`` are included even if the local site has healthy
+        instances.
+        """
         if always not in self._merged:
             if len(self._merged) >= _COMBINATIONS_MAX:
                 raise Invalid(
@@ -82,7 +86,7 @@ class Sites:
             listener(names)
 
     def checksum(self, name: ServiceName) -> int:
-        """Return a checksum of a name's instances that is equal on all nodes with the same data."""
+        """Return a checksum of a service's instances, which is equal on nodes with equal data."""
         found = self.find(name)
         catalogs = [site.catalog for site in found.sites]
         if found.includes_here:

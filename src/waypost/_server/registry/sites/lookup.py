@@ -1,8 +1,9 @@
 """Resolve a service name to instances at one or more sites.
 
-``orders`` resolves to the local instances. If none of them is pickable, the name spills over to all
-sites that share the best rank (see ``_rank``), so a call that fails at one site can be retried at
-another. ``orders.b`` resolves to the instances at site b, unless a service has that exact name.
+``orders`` resolves to the local instances. If none of them can receive traffic, the lookup falls
+back ("spills over") to the remote sites with the healthiest instances (see ``_rank``). All equally
+ranked sites are included, so a call that fails at one site can be retried at another. ``orders.b``
+resolves to the instances at site b, unless a service has that exact name.
 
 Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 """
@@ -39,7 +40,7 @@ class Lookup(msgspec.Struct, frozen=True):
     """The other sites that the result depends on."""
     includes_here: bool
     is_plain: bool
-    """Whether the result would be the same without any other sites."""
+    """True if the result contains only local data and is unaffected by remote sites."""
     version: int
     """A counter that increases with each change. It is only meaningful on this node."""
 
@@ -54,7 +55,11 @@ class Lookups:
         sites: dict[str, Site],
         always: Collection[str] = (),
     ) -> None:
-        """Create a resolver that includes the sites in ``always`` even without spillover."""
+        """Create a resolver.
+
+        The sites in ``always`` are included in results even if the local site has healthy
+        instances.
+        """
         self._here = here
         self._own_name = own_name
         self.sites = sites
@@ -133,8 +138,9 @@ def _merged(
 ) -> ServiceEntry | None:
     """Merge the instances of the chosen sites, appending ``@SITE`` to duplicate ids.
 
-    Sites that are not chosen still reserve their ids. Otherwise an id could pass to another site
-    when a link fails, and a retry would mistake that site's instance for the one that just failed.
+    The ids of sites that are not chosen are reserved as well, so that each id always refers to the
+    same instance. Otherwise, after a failover to another site, a retrying client could mistake a
+    healthy instance for the one that has just failed.
     """
     merged = ServiceEntry(name) if here is None else here.copy()
     taken = set(merged)

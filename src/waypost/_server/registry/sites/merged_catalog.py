@@ -60,7 +60,7 @@ class MergedCatalog:
         return found.version if found.instances else None
 
     def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:  # noqa: ARG002
-        """Return None, because no log orders the changes of several sites."""
+        """Return None, because there is no common change history across sites."""
         return None
 
     def declared(self, record: Record) -> tuple[Health, str]:
@@ -114,9 +114,9 @@ class MergedCatalog:
 
 
 class _MergedHistory:
-    """The local history, extended with the instances that spill over from other sites.
+    """The local change history, extended with the remote instances that names fall back to.
 
-    Other sites have no history on this node, so their instances are always reported as new.
+    This node stores no history for remote sites, so their instances are always reported as new.
     """
 
     def __init__(

@@ -1,12 +1,12 @@
-"""Watches that follow a service when it spills over to other sites and back.
+"""Keep watches up to date when a service fails over to remote sites and back.
 
-A change at another site has no revision in the local log. While a name resolves to anything other
+A change at a remote site has no revision in the local log. While a name resolves to anything other
 than the local instances, each change is therefore sent as a snapshot at the current revision, which
 the client compares with its cache. The removal of the last local instance is also replaced by a
 snapshot, so the consumer never sees an empty service in between.
 
-A watch on all services includes only the local site. Sites use such watches to copy each other, so
-instances are never passed on to a third site.
+A watch on all services includes only the local site. Sites use such watches to replicate each
+other's instances, so instances are never passed on to a third site.
 """
 
 import asyncio
@@ -113,7 +113,10 @@ class _MergingReader:
         self.watcher: Watcher
         self.send_bookmark = reader.send_bookmark
         self.is_resuming = True
-        """Whether no snapshot has been sent yet. The client's revision does not cover other sites.
+        """True until the first snapshot is sent.
+
+        A resuming client needs a snapshot, because its revision reflects only changes at the local
+        site.
         """
         self.holds_other_sites = False
         """Whether the client reported that it has cached instances of other sites."""
@@ -137,7 +140,9 @@ class _MergingReader:
     def send_changes(self, batch: ChangeBatch) -> None:
         if self._versions() != self._sent:
             self.send_snapshot(batch.revision)
-        elif len(self.names) > 1 or not self._sent:  # A multi-service watch is filtered downstream.
+        # For a single service with remote instances, the last snapshot is still current. A watch on
+        # several services receives all changes, and the wrapped reader filters them.
+        elif len(self.names) > 1 or not self._sent:
             self._reader.send_changes(batch)
 
     def bring_up(self, revision: int) -> bool:
@@ -151,7 +156,7 @@ class _MergingReader:
         return True
 
     def _versions(self) -> dict[ServiceName, int]:
-        """Return the versions of the names whose instances differ from the local catalog's."""
+        """Return the lookup version of each watched name that depends on a remote site."""
         found = {name: self._lookups.find(name) for name in self.names}
         return {
             name: each.version if each.instances and self._shows(name) else -1
@@ -160,9 +165,10 @@ class _MergingReader:
         }
 
     def _may_know_more(self) -> bool:
-        """Return True if the client's cache may be better than this node's data.
+        """Return True if the client's cached instances may be more complete than this node's data.
 
-        This happens if the node has not yet copied every site and has no resolvable instances.
+        This is the case if the node has no usable instances and is still waiting for the first
+        snapshot from a remote site.
         """
         if all(site.cluster for site in self._lookups.sites.values()):
             return False

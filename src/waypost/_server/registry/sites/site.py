@@ -34,7 +34,9 @@ class Site:
 
     def __init__(self, name: str, address: str, catch_up: Callable[[], Awaitable[None]]) -> None:
         self.catch_up = catch_up
-        """Wait until the copy has all writes that the site has acknowledged, or raise ``TooStale``.
+        """A function that waits until this replica has all writes acknowledged by the remote site.
+
+        It raises ``TooStale`` if the replica cannot catch up.
         """
         self.name = name
         self.address = address
@@ -43,13 +45,16 @@ class Site:
         self.cluster = ""
         """The site's cluster id, or empty until its first snapshot arrives."""
         self.revision: Revision = 0
-        """The revision of the copy in the remote site's log."""
+        """The last revision of the remote site's log that this replica has applied."""
         self.current_at_s = 0.0
-        """The ``time.monotonic`` value at which the copy was last known to be current."""
+        """The ``time.monotonic`` value at which this replica was last known to be up to date."""
         self.as_of_ms = 0
-        """While the link is down, the Unix time at which the copy was last current. Otherwise 0."""
+        """The Unix time in milliseconds at which this replica was last up to date.
+
+        It is only set while the remote site is disconnected, and is 0 otherwise.
+        """
         self.unready_reason = "The link has not connected yet."
-        """The reason why the link is down, or empty if it is up."""
+        """The reason why the remote site is disconnected, or empty while it is connected."""
         self.on_change: Callable[[Collection[ServiceName]], None] = lambda _: None
         self.on_first_snapshot: Callable[[], None] = lambda: None
 
@@ -60,7 +65,7 @@ class Site:
         return min(AGE_UNKNOWN_MS, round((time.monotonic() - self.current_at_s) * 1000))
 
     def require_fresh(self, max_stale_ms: int = -1) -> None:
-        """Raise ``TooStale`` if the site was never copied or the copy exceeds ``max_stale_ms``."""
+        """Raise ``TooStale`` if the site's data is missing or older than ``max_stale_ms``."""
         if not self.cluster:
             raise TooStale(self.warning())
         if 0 <= max_stale_ms < self.age_ms:
@@ -70,7 +75,7 @@ class Site:
             )
 
     def set_unready_reason(self, unready_reason: str) -> None:
-        """Mark the link as down for the given reason, or as up if the reason is empty."""
+        """Mark the site as disconnected for a reason, or as connected if the reason is empty."""
         has_turned = bool(unready_reason) != bool(self.unready_reason)
         self.unready_reason = unready_reason
         if has_turned:
@@ -118,7 +123,7 @@ class Site:
             del table.by_name[name]
 
     def warning(self) -> str:
-        """Return the operator warning for a link that is down."""
+        """Return the warning that operators see while the remote site is disconnected."""
         known = "no data has been copied yet"
         if self.cluster:
             known = f"the local copy is {self.age_ms / 1000:.0f} s old"

@@ -182,5 +182,7 @@ class _FilteredReader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
-        if changes:  # If all changes are hidden, the next bookmark advances the reader.
+        # If the reader may see none of the changes, send nothing. The next periodic bookmark
+        # updates its revision.
+        if changes:
             self._reader.send_changes(ChangeBatch(batch.revision, changes))

@@ -39,7 +39,8 @@ from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revis
 class FilteredCatalog:
     """The part of a view's current catalog that an identity may see.
 
-    It stores no catalog data, so it survives writes and does not keep a replaced catalog in memory.
+    Every access is delegated to the view. This object therefore stays valid after writes, and does
+    not keep an old catalog in memory after a snapshot has replaced it.
     """
 
     def __init__(self, view: ReadView, identity: Identity) -> None:
@@ -48,7 +49,11 @@ class FilteredCatalog:
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
         self._last_shown: ServiceName | None = None
-        """A request checks the same name several times, and matching grants is its main cost."""
+        """The last service name that passed the permission check.
+
+        It is cached because a request checks the same name several times, and matching grants is
+        expensive.
+        """
 
     @property
     def _whole(self) -> CatalogReader:
@@ -95,7 +100,6 @@ class FilteredCatalog:
         return _FilteredHistory(self._whole.history, self)
 
     def shows(self, name: ServiceName) -> bool:
-        # The registry's own service is always visible, because every client receives the node
         if self._shows_all or name == self._last_shown:
             return True
         if self.spans_sites:

@@ -16,7 +16,7 @@ from waypost.model import InstanceKey, Record
 
 _Key = TypeVar("_Key", bound=Hashable)
 _SPARE: Final = 1_024
-"""The number of extra stale hints to tolerate, so that a small index is rarely rebuilt."""
+"""The number of additional stale index entries to tolerate, so a small index is rarely rebuilt."""
 
 
 class InstanceIndex(Generic[_Key]):
@@ -93,7 +93,7 @@ class InstanceIndex(Generic[_Key]):
         self._added += any(are_new)
 
     def _hint(self, key: _Key, place: InstanceKey) -> bool:
-        """Add a hint. Return True if it is new."""
+        """Add an instance to the index under ``key``. Return True if it was not there already."""
         known = self._hints.get(key)
         if known is None:
             self._hints[key] = place

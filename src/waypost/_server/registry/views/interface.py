@@ -23,9 +23,9 @@ from waypost.errors import Unavailable, UnknownInstance, UnknownService
 from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Source
 
 WAIT_STEP_S: Final = 0.01
-"""How often a read polls for a revision that its client saw on another node.
+"""The polling interval of a read that waits for this node to reach a minimum revision.
 
-The step is short because replication usually takes only milliseconds.
+The interval is short because replication usually takes only milliseconds.
 """
 WAIT_STEPS: Final = 20
 """The number of polls before the read fails.
@@ -179,14 +179,15 @@ class ReadView(ABC):
 
     @abstractmethod
     def across_sites(self, always: frozenset[str] = frozenset()) -> "ReadView":
-        """Return the view in which names spill over to other sites and ``orders.b`` resolves.
+        """Return a view that falls back to remote sites if no local instance is healthy.
 
-        The instances of the sites in ``always`` are included even if this site has healthy ones.
+        The view also resolves site-qualified names such as ``orders.b``. The instances of the sites
+        in ``always`` are included even if this site has healthy instances.
         """
 
     @abstractmethod
     def is_local(self, name: ServiceName) -> bool:
-        """Return whether a name resolves as it would without other sites."""
+        """Return True if resolving a service name involves no remote site."""
 
     @abstractmethod
     def locate(self, name: ServiceName) -> Location:
@@ -194,25 +195,29 @@ class ReadView(ABC):
 
     @abstractmethod
     def checksum(self, name: ServiceName) -> int:
-        """Return a checksum of a name's instances across sites that is equal on all nodes."""
+        """Return a checksum of a service's instances across sites.
+
+        Nodes with the same data return the same value.
+        """
 
     @abstractmethod
     def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:
-        """Return the age of a name's instances.
+        """Return how stale the data about a service may be, in milliseconds.
 
         Raises:
-            TooStale: The name resolves to a copy of another site that exceeds ``max_stale_ms``.
+            TooStale: The service resolves to a remote site whose data is older than
+                ``max_stale_ms``.
         """
 
     @abstractmethod
     async def catch_up(self, name: ServiceName) -> None:
-        """Wait for all acknowledged writes of the sites that a name spills over to."""
+        """Wait until this node is up to date with the remote sites that provide a service."""
 
     @abstractmethod
     def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
-        """Call a listener with the names whose instances across sites may have changed."""
+        """Register a listener for the names of services that may have changed at any site."""
 
-    # Built on the members above
+    # Helpers that use only the abstract members above
 
     async def resolve(self, request: Resolve) -> Resolved:
         """Return the instances of a service, with the freshness that the request requires."""
@@ -234,12 +239,13 @@ class ReadView(ABC):
         self.require_fresh(request.max_stale_ms, request.min_revision)
 
     async def has_reached(self, revision: Revision, wait_s: float = 0.0) -> bool:
-        """Wait for a revision that a client saw on another node. Return False if it never existed.
+        """Wait until this node has reached a revision that a client saw on another node.
 
-        In that case the registry was recreated or restored, and the client must start over.
+        Return False if the cluster itself has not reached that revision. The registry was then
+        recreated or restored from a backup, and the client must discard its cached state.
 
         Raises:
-            TooStale: No majority responded in time, so this node may only be behind.
+            TooStale: No quorum responded in time, so it is unknown whether the revision exists.
         """
         if revision <= self.revision:
             return True

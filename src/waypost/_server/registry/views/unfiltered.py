@@ -105,7 +105,8 @@ class LocalView(ReadView):
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
-        # Only a snapshot removes the instances of other sites from the client's cache.
+        # If the client has cached instances of remote sites, start from revision 0. This forces a
+        # full snapshot, which is the only way to remove them from its cache.
         return self._begin(service, reader, 0 if options.holds_other_sites else since, options)
 
     def _begin(
@@ -174,7 +175,7 @@ class LocalView(ReadView):
         return self._node.freshness.age_ms()
 
     async def catch_up(self, name: ServiceName) -> None:
-        """Do nothing, because names spill over only in a ``MergedView``."""
+        """Do nothing, because only ``MergedView`` falls back to remote sites."""
 
     def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
         if self._sites is not None:
@@ -189,7 +190,7 @@ class LocalView(ReadView):
 
 
 class SiteView(LocalView):
-    """This node's copy of another site, with that site's revision and age."""
+    """A view of this node's replica of a remote site, with the replica's revision and age."""
 
     def __init__(self, local: LocalView, site: Site) -> None:
         super().__init__(local._node, local._sites)
@@ -227,7 +228,7 @@ class SiteView(LocalView):
 
 
 class MergedView(LocalView):
-    """The view in which names spill over to other sites. Its ``revision`` is the local revision."""
+    """A view that falls back to remote sites. Its ``revision`` is that of the local log."""
 
     def __init__(self, local: LocalView, merged: MergedSites) -> None:
         super().__init__(local._node, local._sites)

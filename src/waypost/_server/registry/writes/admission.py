@@ -13,12 +13,16 @@ from typing import Final, Literal
 from waypost.errors import Overloaded
 
 COMMANDS_WAITING_MAX: Final = 65_536
-"""The maximum number of pending commands. It absorbs a mass registration but bounds queueing delay.
+"""The maximum number of pending commands.
+
+It is large enough for a burst of registrations, and small enough to limit the queueing delay.
 """
 BYTES_WAITING_MAX: Final = 64 << 20
 """The maximum total size of pending commands, which bounds the write queue's memory."""
 BACKUPS_MAX: Final = 2
-"""The maximum number of concurrent backups. Two allow for overlap while bounding the extra memory.
+"""The maximum number of concurrent backups.
+
+A second backup may start before the first has finished, but each one uses additional memory.
 """
 
 Kind = Literal["deregister", "register", "watch", "list"]

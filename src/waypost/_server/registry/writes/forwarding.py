@@ -33,19 +33,20 @@ from waypost._server.transport.peer_frames import (
 from waypost.errors import ERRORS_BY_CODE, TimedOut, Unavailable, WaypostError
 
 HOLD_NS: Final = 3_000_000_000
-"""How long a write waits for a leader.
+"""How long a write waits for a leader to be elected.
 
-This spans several elections but ends before the overall write timeout.
+The value allows for several elections, but is shorter than the overall write timeout.
 """
 RESPONSE_TIMEOUT_NS: Final = 2_000_000_000
-"""How long to wait for the leader's response.
+"""How long to wait for the leader's response before the request is considered lost.
 
-A healthy commit is much faster, so the frame is then presumed lost.
+A commit in a healthy cluster takes much less time.
 """
 STALL_NS: Final = 500_000_000
-"""A longer gap between ticks means that this node was stalled and could not read responses.
+"""The gap between two ticks above which this node's event loop is considered stalled.
 
-The value is ten times the tick interval, so normal jitter does not count.
+The node cannot read responses during a stall, so the stall does not count toward timeouts. The
+value is ten times the tick interval, which is well above normal jitter.
 """
 UNDER_WAY_MAX: Final = 16
 """The maximum number of frames in flight.
@@ -84,9 +85,10 @@ class Forwarding:
         self._sent: dict[int, _Sent] = {}
         self._committed: list[tuple[int, int, Proposal, Forwarded]] = []
         self._uncertain: set[Origin] = set()
-        """The origins of queued writes that a previous leader may already have committed."""
-        # Start from the clock to avoid reusing request ids. The leader may still respond to writes
-        # that this node forwarded before it restarted.
+        """The deduplication ids of queued writes that a previous leader may already have committed.
+        """
+        # Seed the counter from the clock, so that request ids are not reused after a restart. The
+        # leader may still respond to writes that this node forwarded before it restarted.
         self._last_request_id = clock()
         self._ticked_ns = clock()
         self.waiting_commands = 0
@@ -194,7 +196,10 @@ class Forwarding:
             self._uncertain.clear()
 
     def take_all(self) -> Proposal:
-        """Remove and return all unsent and retryable writes after this node becomes the leader."""
+        """Remove and return all unsent and retryable writes.
+
+        This is called when the node becomes the leader and can append the writes itself.
+        """
         self.leader_lost()
         return self.take_open()
 
@@ -249,7 +254,11 @@ class Forwarding:
         )
 
     def _repeat_or_fail(self, sent: _Sent) -> None:
-        """Requeue the writes that have an origin, and fail the others with an unknown outcome."""
+        """Handle a batch whose outcome is unknown.
+
+        Writes with an origin can be deduplicated, so they are queued again. All other writes fail
+        with ``TimedOut``.
+        """
         uncertain, repeatable = Proposal(), Proposal()
         proposal = sent.proposal
         for item in proposal.items:

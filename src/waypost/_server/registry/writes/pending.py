@@ -15,7 +15,7 @@ WRITE_TIMEOUT_S: Final = 5.0
 
 
 class AwaitedWrites:
-    """The ``Owner`` of all writes that tasks on this node await."""
+    """Resolves the future of each pending write when the write completes, fails or times out."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

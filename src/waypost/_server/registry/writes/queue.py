@@ -72,9 +72,10 @@ class WriteQueue:
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
-        """Queue a write and report its outcome to ``owner``. ``part`` is ``commands`` encoded.
+        """Queue a write and report its outcome to ``owner``.
 
-        A write with an origin takes effect only once, even if it is resubmitted on another node.
+        ``part`` is the encoded form of ``commands``. ``origin`` identifies the write for
+        deduplication, so that it takes effect only once even if it is resubmitted on another node.
         """
         if self.failure is not None:
             owner.failed(request_id, self.failure)
@@ -125,8 +126,9 @@ class WriteQueue:
         before = self.leads, self.leader_nid
         led, self.leads = self.leads, log.can_append
         leader = log.leader_nid
-        # On etcd, every node appends and there is no leader. The previous leader is still running
-        # and will respond to the writes that were forwarded to it.
+        # With the etcd engine, every node appends directly and there is no leader. After a switch
+        # to etcd, the previous leader is still running and will respond to the writes that were
+        # forwarded to it, so those writes must not be retried.
         every_node_appends = self.leads and not leader
         if led and not self.leads and replica.has_open_batch:
             forwarding.take_back(replica.take_open())
@@ -144,7 +146,7 @@ class WriteQueue:
         return self.leads and leader != 0 and before != (True, leader)
 
     def settled(self) -> None:
-        """Complete the applied forwarded writes, and schedule the next batch."""
+        """Complete the forwarded writes that this node has applied, and schedule the next batch."""
         self.forwarding.applied(self._replica.catalog.revision)
         if not self._is_flush_due:
             self.flush_soon()
@@ -154,7 +156,10 @@ class WriteQueue:
         self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
 
     def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
-        """Retry or fail a rejected batch. Unless ``is_certain``, it may still be applied."""
+        """Retry or fail a batch that the log did not confirm.
+
+        If ``is_certain`` is false, the outcome is unknown and the batch may still be applied.
+        """
         is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
         if self.failure is None and is_for_another:
             self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
@@ -216,7 +221,10 @@ class WriteQueue:
             self.offer(part, its_commands, owner, number, origin, protocol)
 
     def _read(self, part: bytes) -> Commands:
-        """Validate a forwarded write, because malformed bytes in the log would stop every node."""
+        """Validate a forwarded write and return its commands.
+
+        Validation is required because a malformed log entry would stop every node that applies it.
+        """
         count = speedups.extension.count(part) if self._replica.catalog.is_compiled else 0
         return range(count) if count else commands_of(part)
 

@@ -48,13 +48,15 @@ class Owner(Protocol):
         ...
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Handle a rejection (``Unavailable``) or an unknown outcome (``TimedOut``)."""
+        """Handle a write that was rejected or whose outcome is unknown (``TimedOut``)."""
         ...
 
 
 Commands = list[Command] | range
-"""The commands of a write, or a range of the same length if the compiled extension can apply them
-without decoding them in Python.
+"""The decoded commands of a write.
+
+The compiled extension applies writes directly from their bytes. If it is in use, only the number of
+commands is needed, and a range of that length is used instead of the list.
 """
 Item = tuple[bytes, Commands, Owner, int, Origin | None, str]
 """One queued write: its bytes, commands, owner, request id, origin and protocol.
@@ -92,7 +94,10 @@ class Proposal:
         return protocols if any(protocols) else []
 
     def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
-        """Keep the writes that fit the limits (at least one), and return the rest."""
+        """Split the batch at a size and count limit, and return the excess writes as a new batch.
+
+        This batch always keeps at least one write.
+        """
         sizes = list(accumulate(map(len, map(itemgetter(0), islice(self.items, count_max)))))
         count = max(1, bisect(sizes, size_max))
         rest = Proposal()
@@ -142,9 +147,10 @@ class Replica:
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
-        """Add a write to the open batch. ``part`` is the encoded form of ``commands``.
+        """Add a write to the open batch.
 
-        A write with an origin takes effect only once, even if it is resubmitted on another node.
+        ``part`` is the encoded form of ``commands``. ``origin`` identifies the write for
+        deduplication, so that it takes effect only once even if it is resubmitted on another node.
         """
         self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
@@ -162,7 +168,9 @@ class Replica:
         self._last_batch_id += 1
         encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
         parts: Sequence[Part] = encoded
-        if not self.catalog.is_compiled:  # Reuse the commands that the API already decoded.
+        # Without the compiled extension, commands are applied in Python. Reuse the decoded commands
+        # to avoid decoding them again.
+        if not self.catalog.is_compiled:
             parts = [item[1] if type(item[1]) is list else item[0] for item in batch.items]
         self._sealed[self._last_batch_id] = (
             batch,
@@ -224,11 +232,11 @@ class Replica:
 
 
 def _up_to_a_transaction(parts: list[Commands]) -> int | None:
-    """Return the number of writes through the first transaction, or None if there is none.
+    """Return the number of writes up to and including the first transaction, or None.
 
-    A transaction returns the revisions of the keys that it set, and clients use them for
-    compare-and-set. All writes in an entry share one revision, so if a later write in the entry set
-    the same key, the comparison would wrongly succeed.
+    A transaction must be the last write in its log entry. It returns the revisions of the keys that
+    it set, and clients use them for compare-and-set. All writes in an entry share one revision, so
+    if a later write in the entry set the same key, the comparison would wrongly succeed.
     """
     kinds = [type(part[-1]) if part else None for part in parts]
     return kinds.index(Transact) + 1 if Transact in kinds else None
