@@ -1,8 +1,9 @@
-"""Evaluation of HTTP checks whose headers mark them as MCP or A2A calls.
+"""Evaluate the responses to HTTP health checks of MCP servers and A2A agents.
 
-Any web server can return 200, so the body must also be a JSON-RPC response. MCP servers older than
-version 2026-07-28 do not support ``server/discover``. For those, the probe calls ``initialize`` and
-then deletes the session, which would otherwise leak on every check.
+Any web server can return status 200, so the body must also be a JSON-RPC response. MCP servers
+older than version 2026-07-28 do not support ``server/discover``. For those servers, the probe calls
+``initialize`` instead. It then deletes the resulting session, because otherwise every check would
+leak one.
 """
 
 import re
@@ -18,7 +19,8 @@ _INITIALIZE: Final = (
     '{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",'
     '"capabilities":{},"clientInfo":{"name":"waypost","version":"1"}}}'
 )
-# These patterns replace JSON parsing, because the probe reads only the start of the body.
+# The probe reads only the start of the body, which may not be valid JSON, so the body is matched
+# with regular expressions instead of being parsed.
 _RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities|_meta)"\s*:')
 _MCP_ERROR: Final = re.compile(r'"code"\s*:\s*-3202[02]')
 """Errors from an MCP server that requires different headers or another protocol version."""
@@ -27,7 +29,7 @@ _A2A_ERROR: Final = re.compile(
     r'"code"\s*:\s*-32(001|004|602)|TASK_NOT_FOUND|UNSUPPORTED_OPERATION|INVALID_PARAMS'
     r'|"Task not found'
 )
-"""Errors from an A2A agent that lacks the task, stores no tasks or uses another id format."""
+"""Matches the errors that a working A2A agent returns when asked for a nonexistent task."""
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")
 
 
@@ -39,7 +41,8 @@ def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeR
             "passing",
             f"{text}. The server uses an older MCP version and responded to 'initialize'.",
         )
-    # Keep the wording after each colon. ``_FINDINGS`` in ``_protocol.health_checks`` matches it.
+    # Do not reword the text after the colon in the next two messages. ``_FINDINGS`` in
+    # ``_protocol.health_checks`` matches that text.
     if code in (401, 403):
         return ProbeResult(
             "warning", f"{text}: it needs a token. Add an authorization header to the check."
@@ -54,7 +57,8 @@ def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeR
         return ProbeResult(
             "passing", text, elsewhere=replace(check, method="DELETE", headers=headers, body="")
         )
-    # Only the current MCP version returns 404 for an unknown method.
+    # Only the current MCP version returns status 404 for an unknown method, so this response shows
+    # that the server is working even though it lacks ``server/discover``.
     lacks_discover = method == "server/discover" and code == 404 and _NO_SUCH_METHOD.search(body)
     if has_result or lacks_discover or (_MCP_ERROR if method else _A2A_ERROR).search(body):
         return ProbeResult("passing", text)

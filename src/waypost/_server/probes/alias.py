@@ -1,7 +1,7 @@
-"""Alias checks, which mirror the health of another instance.
+"""Evaluate alias checks, which mirror the health of another instance.
 
-Node checks already apply to every instance on the node. An alias therefore ignores them if both
-instances are on the same node.
+Node checks already apply to every instance on the node. If the instance that has the alias check
+and the target instance are on the same node, the alias check therefore ignores the node checks.
 """
 
 import contextlib

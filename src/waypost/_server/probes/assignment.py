@@ -45,7 +45,8 @@ def _factor(member: str) -> int:
 
 def owner_of(seed: int, members: Sequence[str]) -> str:
     """Return the member that runs the check with this seed, or "" if there are no members."""
-    # The high bits of the product depend on all bits of the seed (Dietzfelbinger et al., 1997).
+    # This is multiplicative hashing. The comparison is decided by the high bits of the product,
+    # which depend on all bits of the seed (Dietzfelbinger et al., 1997).
     return max(members, key=lambda member: (seed * _factor(member) & _MASK, member), default="")
 
 

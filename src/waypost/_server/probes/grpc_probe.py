@@ -20,7 +20,10 @@ FRAME_BYTES_MAX: Final = 64 * 1024
 """Maximum size of a frame or message. It limits memory use and exceeds HTTP/2's default of 16 KiB.
 """
 FRAMES_MAX: Final = 64
-"""Maximum frames read per probe, to stop a flood. A normal response has only a few."""
+"""The maximum number of frames read per probe, in case a server sends frames endlessly.
+
+A normal response has only a few frames.
+"""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
@@ -67,7 +70,7 @@ class GrpcResponseReader:
         self._message = b""
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Parse the next bytes, and return the result if it is known."""
+        """Parse more response bytes. Return the probe result, or None if more data is needed."""
         self._buffer += data
         if not self._frames and len(self._buffer) >= 9 and self._buffer[3] != _SETTINGS:
             return self._failure("The response is not HTTP/2.")
@@ -137,5 +140,6 @@ def _text(text: str) -> bytes:
     raw = text.encode()
     if len(raw) < 127:
         return bytes((len(raw),)) + raw
-    # The rest of a long HPACK length is encoded like a protobuf varint.
+    # HPACK encodes a length of 127 or more as 0x7f followed by the remainder, which has the same
+    # format as a protobuf varint.
     return b"\x7f" + protobuf.varint(len(raw) - 127) + raw

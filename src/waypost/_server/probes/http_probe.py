@@ -33,7 +33,11 @@ HEAD_BYTES_MAX: Final = 16 * 1024
 PRELUDES_MAX: Final = 8
 """Maximum number of 1xx responses, to stop an endless stream. Servers normally send one or two."""
 _RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
-"""Maximum bytes read. This allows for chunk framing but stops a flood of extensions or trailers."""
+"""The maximum number of bytes read from a response.
+
+It leaves room for the overhead of chunked encoding, but stops a server that sends endless chunk
+extensions or trailers.
+"""
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
 _CREDENTIALS: Final = frozenset(("authorization", "cookie", "proxy-authorization"))
@@ -90,8 +94,8 @@ class HttpResponseReader:
     def __init__(self, check: Check) -> None:
         self._check = check
         self._parser = httptools.HttpResponseParser(self)
-        # Strict parsing protects proxies against request smuggling. A probe forwards nothing, and
-        # health endpoints are often handwritten, so it can be lenient.
+        # Parse leniently, because health endpoints often use handwritten HTTP code. Strict parsing
+        # exists to prevent request smuggling through proxies, and a probe forwards nothing.
         self._parser.set_dangerous_leniencies(
             lenient_headers=True, lenient_chunked_length=True, lenient_optional_cr_before_lf=True
         )
@@ -104,7 +108,7 @@ class HttpResponseReader:
         self._has_head = self._is_complete = False
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Parse the next bytes, and return the result if it is known."""
+        """Parse more response bytes. Return the probe result, or None if more data is needed."""
         while data:
             room = (_RESPONSE_BYTES_MAX if self._has_head else HEAD_BYTES_MAX) - self._received
             part, data = data[:room], data[room:]
@@ -159,7 +163,10 @@ class HttpResponseReader:
         self._is_complete = self._has_head
 
     def _is_in_final_head(self) -> bool:
-        """Record the status code and return True, except in 1xx responses or after the headers."""
+        """Return True if the parser is reading the headers of the final (non-1xx) response.
+
+        In that case, also record the status code.
+        """
         if self._has_head or (code := self._parser.get_status_code()) < 200:
             return False
         self._code = code
@@ -168,7 +175,8 @@ class HttpResponseReader:
     def _has_enough_body(self) -> bool:
         if self._is_complete or len(self._body) >= OUTPUT_BYTES_MAX:
             return True
-        # An MCP server may keep its event stream open after the result.
+        # An MCP server may keep its event stream open after sending the result, so stop reading as
+        # soon as the result has arrived.
         has_result = protocol_of(self._check) and _RESULT_EVENT.search(self._body)
         return bool(has_result) or self._received >= _RESPONSE_BYTES_MAX
 

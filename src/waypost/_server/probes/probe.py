@@ -30,7 +30,7 @@ class ResponseReader(Protocol):
     """Parses the bytes of a response into a probe result."""
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Parse the next bytes, and return the result if it is known."""
+        """Parse more response bytes. Return the probe result, or None if more data is needed."""
         ...
 
     def end(self) -> ProbeResult:
@@ -56,14 +56,16 @@ class Probes:
             async with asyncio.timeout(timeout_s):
                 return await self._follow(check)
         except TimeoutError:
-            # ``_FINDINGS`` in ``_protocol.health_checks`` matches the phrase "timed out".
+            # Keep the phrase "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
+            # matches it.
             return ProbeResult(
                 "critical", f"{_head(check)}: timed out after {timeout_s:g} s.", True
             )
         except NotDialled as error:
             output, is_busy = f"{_head(check)}: {error}", error.is_busy
             return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
-        except (OSError, ValueError) as error:  # ValueError covers invalid IDNA labels.
+        # ValueError is raised if the host name cannot be encoded with IDNA.
+        except (OSError, ValueError) as error:
             is_refused = isinstance(error, ConnectionRefusedError)
             output = f"{_head(check)}: {_describe_error(error)}"
             return ProbeResult("critical", output, is_refused=is_refused)

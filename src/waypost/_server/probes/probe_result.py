@@ -11,7 +11,11 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     status: CheckStatus
     output: str
     is_slow: bool = False
-    """Whether the probe timed out, which moves a critical check to the lane for slow targets."""
+    """True if the probe timed out.
+
+    Critical checks that time out use a separate concurrency limit, so that they cannot delay other
+    checks.
+    """
     is_refused: bool = False
     """Whether the target refused the connection, which shows that its machine is up."""
     is_forbidden: bool = False

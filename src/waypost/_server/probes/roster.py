@@ -1,6 +1,7 @@
-"""This node's view of all health checks, updated incrementally from the catalog.
+"""Track all health checks on this node, with incremental updates from the catalog.
 
-The catalog records which instances and nodes have changed checks, so a scan only visits those.
+The catalog records the instances and nodes whose checks have changed, so an update only needs to
+visit those instances and nodes.
 """
 
 import asyncio
@@ -51,11 +52,14 @@ class RosterEntry:
         self.is_waiting = False
         """Whether the check is waiting for a free probe slot."""
         self.probes: set[asyncio.Task[None]] = set()
-        """The running probes. There are two if the first is slow to complete."""
+        """The running probe tasks. A second probe starts if the first one is slow to complete."""
         self.began_s = 0.0
         """The event loop time at which the first running probe started."""
         self.appears_by_s = 0.0
-        """The end of a new target's grace period, or 0 once the grace period is over."""
+        """The event loop time until which failures of a newly registered target are ignored.
+
+        The value is 0 once this grace period is over.
+        """
         self.streak = 0
         self.due_s = 0.0
         self.timer: asyncio.TimerHandle | None = None
@@ -90,7 +94,8 @@ class Roster:
         """Update the roster from the catalog's check table and return the changes."""
         changes = RosterChanges([], [], [])
         changed = list(checks.changed or ())
-        if checks is not self._table:  # This is the first scan, or the catalog was replaced.
+        # This is the first scan, or the catalog was replaced, so all checks must be compared.
+        if checks is not self._table:
             known = (node or (service, id_) for service, id_, node in self._of)
             changed = [*checks.instances, *checks.nodes, *known]
         self._table, checks.changed = checks, {}

@@ -42,27 +42,37 @@ from waypost.model import ServiceName
 log = logging.getLogger("waypost.health_checks")
 
 TICK_S: Final = 0.25
-"""How often member liveness and quorum are checked. It is a fraction of ``CONTACT_TIMEOUT_NS``."""
+"""How often to check which members are alive and whether this node has a quorum.
+
+The interval is much shorter than ``CONTACT_TIMEOUT_NS``, so it adds little to the detection time.
+"""
 SCAN_S_MIN: Final = 0.002
-"""Minimum delay before a roster scan, so that one scan handles a batch of changes."""
+"""The minimum delay before scanning for changed checks, so that one scan covers many changes."""
 SCAN_SHARE: Final = 20
 """The pause between scans as a multiple of the scan time. It limits scans to about 5% of the CPU.
 """
 CONTACT_TIMEOUT_NS: Final = 2_000_000_000
-"""A member loses its checks after this long without contact, which is many missed heartbeats."""
-SLOTS: Final = (2_048, 512)
-"""Maximum concurrent probes in the normal and slow lanes.
+"""How long a member may be unreachable before its health checks move to other members.
 
-Each probe needs a socket, so a low open-file limit reduces both.
+This spans many heartbeats, so a brief delay does not cause a reassignment.
+"""
+SLOTS: Final = (2_048, 512)
+"""The maximum numbers of concurrent probes for normal checks and for checks that time out.
+
+Each probe needs a socket, so both limits are reduced if the open-file limit is low.
 """
 STARTS_PER_S: Final = 1_000
 """The rate at which newly assigned checks start, which avoids a burst of connections."""
 RETRY_S: Final = 1.0
-"""Delay before repeating a TTL expiry or a deregistration, which gives the first proposal time to
-commit.
+"""The delay before a TTL expiry or a deregistration is proposed again.
+
+It gives the first proposal time to commit.
 """
 RENEW_TTL: Final = "check-heard"
-"""The peer call that forwards a TTL renewal to the check's owner. Its body is the check key."""
+"""The name of the RPC that forwards a TTL renewal to the node that runs the check.
+
+The request body is the check key.
+"""
 
 _decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -77,7 +87,7 @@ class _Lane:
 
 
 class CheckRunner:
-    """Runs this node's share of the checks."""
+    """Runs the health checks that are assigned to this node."""
 
     def __init__(
         self, node: Node, probes: Probes, *, slots: tuple[int, int] = SLOTS, files: int = 1 << 20
@@ -94,7 +104,8 @@ class CheckRunner:
         self._living: tuple[NodeName, ...] = (node.name,)
         first, second = (max(1, min(most, files // 8)) for most in slots)
         self._lanes = (_Lane(first), _Lane(second))
-        self._tasks: set[asyncio.Task[None]] = set()  # Includes the probes of removed checks.
+        # All running probe tasks, including those whose check has been removed.
+        self._tasks: set[asyncio.Task[None]] = set()
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
         self._tick: asyncio.TimerHandle | None = None
@@ -103,15 +114,15 @@ class CheckRunner:
         self._reconnected_s = 0.0
         """The event loop time at which this node last regained contact with the quorum."""
         self._has_warned = False
-        """Whether a skipped probe has been logged as a warning.
+        """True once a skipped probe has been logged as a warning.
 
-        Later ones are logged at debug level.
+        Further skipped probes are logged at debug level.
         """
         self.probed = 0
         self.mine = 0
 
     def start(self) -> None:
-        """Start running checks. The overhead is negligible while there are none."""
+        """Start running health checks. This costs almost nothing while no checks are registered."""
         node = self._node
         node.observers.check_events.local_checks = self
         node.observers.check_events.listeners.append(self._changed)
@@ -164,7 +175,9 @@ class CheckRunner:
             return self._living
         peers = node.peers
         self._members = members
-        if peers is None:  # Without peers, the engine lists only live members.
+        # There are no peer connections to monitor. In this mode, the engine's member list already
+        # contains only live members.
+        if peers is None:
             return members or (node.name,)
         now = node.clock()
         return tuple(
@@ -270,7 +283,7 @@ class CheckRunner:
         self._probe(entry, lane)
 
     def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
-        """Start a second probe alongside a slow first one, if the lane has a free slot."""
+        """Start a second probe while the first is running, if the concurrency limit allows."""
         entry.second = None
         if lane.free:
             self._probe(entry, lane)
@@ -310,7 +323,9 @@ class CheckRunner:
         entry.probes.discard(this)
         if requested is not check and (result.is_refused or result.is_forbidden):
             return
-        # Checks registered by older versions have no ``registered_from`` address.
+        # The target's health is unknown if the probe was skipped because of the connection limit.
+        # The same applies if the address was blocked and the check was registered by an older
+        # version, which did not record ``registered_from``.
         is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)
         if is_unknown and entry.state.output and not entry.appears_by_s:
             self._keep_status(entry, result)
@@ -335,7 +350,9 @@ class CheckRunner:
         is_first = not state.output or entry.appears_by_s > 0
         left_s = entry.appears_by_s - self._loop.time()
         if left_s > 0 and result.status == "critical" and not is_sure:
-            if not state.output and state.status == "critical":  # Show users why it is critical.
+            # The status stays critical, but store the probe's output so that users can see the
+            # reason.
+            if not state.output and state.status == "critical":
                 self._propose(entry, result)
             self._probe_in(entry, appears_in_s(check, left_s))
             return
@@ -359,7 +376,11 @@ class CheckRunner:
     # TTL checks
 
     def reported(self, keys: Mapping[CheckKey, bool]) -> None:
-        """Handle checks that a log entry reported (False) or registered again (True)."""
+        """Handle checks that a log entry has just updated.
+
+        ``keys`` maps each check to True if it was registered again, or to False if a status was
+        reported for it.
+        """
         for key, is_again in keys.items():
             entry = self._roster.entries.get(key)
             if entry is None or not entry.is_mine:
@@ -368,14 +389,19 @@ class CheckRunner:
             if check.kind == "ttl":
                 self._renew(entry)
             elif is_again and check.kind != "manual":
-                state = self._state(entry)  # The roster's copy may be stale.
+                # Read the state from the catalog, because ``entry.state`` may be stale.
+                state = self._state(entry)
                 if state is not None and state.status == "critical":
-                    # The service has restarted and may not be listening yet.
+                    # The check was registered again, so the service has probably restarted and may
+                    # not be listening yet. Give it a new grace period.
                     entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
                     self._probe_in(entry, 0)
 
     async def renew_ttl(self, state: CheckState) -> bool:
-        """Renew a TTL check without a log write. Return False if its owner did not renew it."""
+        """Renew a TTL check without writing to the log.
+
+        Return False if the node that runs the check could not be reached or did not renew it.
+        """
         key = (state.service, state.id, state.node, state.check.id)
         if self._renew_own_ttl(key):
             return True
@@ -398,7 +424,9 @@ class CheckRunner:
             return False
         state = self._state(entry)
         if state is None or state.status == "critical" or entry.is_proposing:
-            return False  # The check may have just expired, so the report must use the log.
+            # The check may have just expired. Its status would then have to change, which requires
+            # a log write.
+            return False
         self._renew(entry)
         return True
 
@@ -411,7 +439,8 @@ class CheckRunner:
         late_s = now_s - entry.due_s
         state = self._state(entry)
         if late_s >= TICK_S and state is not None and state.status != "critical":
-            # This node was stalled, so renewals may still be waiting in its socket buffers.
+            # The timer fired late, so this process was stalled and may not have read a renewal yet.
+            # Postpone the expiry.
             entry.due_s = now_s + min(late_s, RETRY_S)
         elif late_s >= 0:
             if state is not None and state.status != "critical" and not entry.is_proposing:
@@ -439,11 +468,14 @@ class CheckRunner:
         state = self._state(entry)
         if state is None or state.status != "critical":
             return
-        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)  # Retry in case this fails.
+        # Schedule a retry in case the deregistration is not committed.
+        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)
         check = state.check
         may_recover_s = max(check.ttl_ms, check.interval_ms + check.timeout_ms) / 1000
         if self._loop.time() < self._reconnected_s + may_recover_s:
-            return  # A recovery could not have been reported yet.
+            # This node regained its quorum only recently. The instance may have recovered without
+            # being able to report it, so do not deregister it yet.
+            return
         self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
 
     def _propose(self, entry: RosterEntry, result: ProbeResult) -> None:

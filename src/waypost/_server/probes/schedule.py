@@ -18,22 +18,26 @@ from typing import Final
 from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
 
 SECOND_SHARE: Final = 20
-"""The interval divided by this is the delay of a confirming probe.
+"""The divisor that turns a check's interval into the delay before a confirmation probe.
 
-A small delay keeps the probe rate close to the configured one.
+A confirmation probe is the second probe that verifies a failure. A short delay keeps the overall
+probe rate close to the configured rate.
 """
 SECOND_S_MAX: Final = 1.0
-"""Maximum delay of a confirming probe, so that long intervals do not delay the confirmation."""
+"""The maximum delay before a failure is probed again, even if the check interval is long."""
 SOON_S: Final = 0.25
 """Minimum delay between probes in the grace period, to avoid flooding a starting target."""
 EARLIEST: Final = 0.94
 """Lower bound of the jitter factor for the probe period. Jitter spreads the checks over time."""
 LATEST: Final = 0.99
-"""Upper bound of the jitter factor. It is below 1 so that a late timer still meets the interval."""
+"""The upper bound of the jitter factor.
+
+It is below 1 so that a probe still starts within the interval if its timer fires slightly late.
+"""
 
 
 def second_s(check: Check) -> float:
-    """Return the seconds between the start of a probe and the start of a confirming probe."""
+    """Return the seconds between the start of a probe and a second probe that confirms it."""
     return min(SECOND_S_MAX, check.interval_ms / 1000 / SECOND_SHARE)
 
 
@@ -48,14 +52,18 @@ def next_s(check: Check, fraction: float) -> float:
 
 
 def appears_in_s(check: Check, left_s: float) -> float:
-    """Return the delay before probing a new target again, given the grace period it has left."""
+    """Return the seconds until the next probe of a new target that has not responded yet.
+
+    ``left_s`` is the remaining time in the target's grace period.
+    """
     return min(left_s, max(SOON_S, check.interval_ms / 1000 - left_s))
 
 
 def needs_second(state: CheckState, streak: int) -> bool:
-    """Return True if a failure would need confirmation, so that a second probe may start early.
+    """Return True if a second probe may start while the first one is still running.
 
-    Script checks never run concurrently with themselves.
+    This is useful if the check is not critical and needs more than one failure to change its
+    status. A script check never runs twice at the same time.
     """
     is_known_well = bool(state.output) and state.status != "critical"
     if state.check.kind == "script":

@@ -1,11 +1,13 @@
-"""Script checks. As in Consul, exit code 0 is passing, 1 is a warning and any other is critical.
+"""Run script checks, which derive a health status from the exit code of a command.
+
+As in Consul, exit code 0 is passing, 1 is a warning and any other code is critical.
 
 A node only runs scripts if it was started with ``serve --check-scripts``, and only for checks that
 were registered from its own machine (``Check.runs_on``).
 
 A script runs in its own process group, without a shell or standard input. It inherits the node's
 environment, except for the ``WAYPOST_`` variables. The whole group is killed if the script times
-out or the probe is canceled. Processes that outlive a script that exited normally keep running, but
+out or the probe is canceled. If the script exits normally, its child processes keep running, but
 their output is ignored.
 
 A limited number of scripts run concurrently, and the rest are queued. The last 4 KiB of output are
@@ -40,7 +42,7 @@ class Scripts:
         self._slots = asyncio.Semaphore(at_once)
 
     async def run(self, check: Check) -> ProbeResult:
-        """Run a check's script once. The timeout starts when the script does."""
+        """Run a check's script once. The timeout does not include time spent in the queue."""
         async with self._slots:
             try:
                 process = _started(check)
@@ -76,7 +78,9 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
             await asyncio.wait((output.is_over,), timeout=LINGER_S)
         code = process.returncode
     finally:
-        if process.returncode is None:  # Not reaped yet, so the PID cannot have been reused.
+        # The process has not been reaped yet, so its PID cannot have been reused and is safe to
+        # kill.
+        if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await asyncio.wait((ended,), timeout=LINGER_S)
@@ -125,7 +129,8 @@ class _Output(asyncio.Protocol):
         """Stop reading and wait for the pipe to close."""
         if self._pipe is not None:
             self._pipe.close()
-            # If the pipe was still being connected, ``connection_lost`` may never be called.
+            # Use a timeout, because ``connection_lost`` may never be called if the pipe was still
+            # being connected.
             await asyncio.wait((self.is_over,), timeout=LINGER_S)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -1,8 +1,11 @@
-"""Continuous copying of instances between two registries.
+"""Continuously replicate service instances from one registry to another.
 
-``reconciler`` contains the pure logic that decides which writes are needed. ``loop`` runs it
-against two backends, and ``backends`` has an implementation for each type of registry.
+An instance that a sync has written to the target registry is called a *copy*, and the instance in
+the source registry is its *original*.
 
-A sync is stateless. Each copy records its origin, so a restarted sync recognizes its own copies in
-the registries.
+``reconciler`` contains the pure logic that decides which writes are needed. ``loop`` runs that
+logic against two backends, and ``backends`` has an implementation for each type of registry.
+
+A sync stores no state of its own. The metadata of each copy names the registry that it came from,
+so a restarted sync can identify the instances that it wrote earlier.
 """

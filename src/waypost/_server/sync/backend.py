@@ -1,4 +1,4 @@
-"""The interface through which a sync watches a registry's instances and writes copies to it."""
+"""Define the interface that a sync uses to read and write the instances in a registry."""
 
 import asyncio
 import importlib
@@ -21,7 +21,10 @@ TIMEOUT_S: Final = 30.0
 """Timeout for a request to a registry. It must exceed the wait time of Consul's blocking queries.
 """
 _UNREADABLE_MAX: Final = 1_000
-"""Maximum unreadable entries to track. This limits memory use if a prefix holds unrelated data."""
+"""The maximum number of malformed entries to track.
+
+This limits memory use when a watched key prefix contains a lot of unrelated data.
+"""
 _T = TypeVar("_T")
 
 
@@ -34,31 +37,43 @@ class Backend(ABC):
         self.location = location
         self.name, self.backend_type = location.name, location.backend_type
         self.is_named = True
-        """False until the registry has reported its own name, if its name comes from the server."""
+        """True once ``name`` is final. Some backends must first fetch the name from the server."""
         self.services: Services = {}
         self.is_current = False
         """Whether ``services`` is complete and up to date."""
         self.copies_from: str | None = None
         """The name of the source registry while a sync is writing to this backend."""
         self.attempts = 0
-        """The number of times ``follow`` has failed, which selects the next server to try."""
+        """The number of times ``follow`` has failed.
+
+        It is used to rotate through the server addresses.
+        """
         self.unreadable: dict[str, str] = {}
-        """The reason why each malformed entry could not be read as an instance."""
+        """The parse error for each entry that is not a valid instance, keyed by the entry's name.
+        """
         self.listeners: list[Callable[[Iterable[ServiceName]], None]] = []
 
     @abstractmethod
     async def follow(self) -> None:
-        """Connect, call ``show_all``, then call ``show`` for each change. Exit only by raising."""
+        """Connect to the registry and keep ``services`` up to date.
+
+        Implementations call ``show_all`` with the initial entries and then ``show`` for each
+        change. This method never returns. It raises an exception when the connection fails.
+        """
 
     @abstractmethod
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """Predict how a copy would be read back. See ``reconciler.BackendView.stored``."""
+        """Return the entry that the registry would report after ``copy`` is written to it.
+
+        See ``reconciler.BackendView.stored`` for details.
+        """
 
     @abstractmethod
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
-        """Apply the steps, and return a rejection reason for each, or "" if it succeeded.
+        """Apply the changes in ``steps`` to the registry.
 
-        Raises an exception if the registry is unreachable.
+        Return one string per change, which is empty on success and otherwise contains the reason
+        for the rejection. Raise an exception if the registry is unreachable.
         """
 
     def show_all(self, entries: Iterable[BackendEntry]) -> None:
@@ -94,7 +109,11 @@ class Backend(ABC):
 
 
 class _Reading(msgspec.Struct, gc=False):
-    """The context manager for ``reading``. It runs per entry, so it avoids ``@contextmanager``."""
+    """The context manager that ``Backend.reading`` returns.
+
+    It is created once per entry, so it is written as a class to avoid the overhead of
+    ``@contextmanager``.
+    """
 
     unreadable: dict[str, str]
     what: str
@@ -115,11 +134,11 @@ class SingleWrites(Backend):
 
     @abstractmethod
     async def put(self, copy: BackendEntry) -> None:
-        """Add or replace a copy. Raise ``Rejected`` if the registry rejects it."""
+        """Add or replace a synced instance. Raise ``Rejected`` if the registry rejects it."""
 
     @abstractmethod
     async def delete(self, entry: BackendEntry) -> None:
-        """Remove a copy if it exists. Raise ``Rejected`` if the registry rejects the removal."""
+        """Remove a synced instance if it exists. Raise ``Rejected`` if the registry refuses."""
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         refusals = [""] * len(steps)

@@ -1,7 +1,8 @@
-"""Detection of mass disappearances, as opposed to normal deregistrations.
+"""Detect when many instances disappear from the source registry at the same time.
 
-A registry that has lost its data or its network lists few instances, even though they are all still
-running. Only the net loss counts, so instances that are replaced or move to the other registry are
+A registry that has lost its data or its network connection lists few instances, even though they
+are all still running. The sync should not delete them from the target in that case. Only the net
+decrease is counted, so instances that are replaced or that migrate to the target registry are
 ignored.
 """
 
@@ -9,20 +10,32 @@ from collections import deque
 from typing import Final
 
 WINDOW_S: Final = 30.0
-"""The period over which losses are summed, since leases expire gradually after a network failure.
+"""The period over which disappeared instances are counted.
+
+After a network failure, leases expire gradually instead of all at the same time.
 """
 MANY: Final = 10
-"""Minimum loss that counts as a mass disappearance, so that a small registry can scale down."""
+"""The minimum number of removed instances that counts as a mass disappearance.
+
+This lets a small deployment scale down without triggering the protection.
+"""
 SEVERAL: Final = 5
-"""The number of losses within ``DOUBT_S`` that delays deletions. Fewer losses are routine."""
+"""Deletions are delayed if at least this many instances disappear within ``DOUBT_S``.
+
+Smaller numbers are common in normal operation.
+"""
 DOUBT_S: Final = 2.0
-"""How long deletions are delayed after several losses, in case many more follow."""
+"""How long deletions are delayed after ``SEVERAL`` instances disappear, in case more follow."""
 
 
 class Disappearances:
     def __init__(self) -> None:
         self._earlier: deque[tuple[float, int, int]] = deque()
-        """Past counts, as (valid until, instances in the source, instances moved to the target)."""
+        """The history of instance counts.
+
+        Each tuple contains the time at which the counts changed, the previous number of instances
+        in the source, and the previous number of instances that had migrated to the target.
+        """
         self._counts: tuple[int, int] = (0, 0)
 
     def note(self, at_source: int, moved: int, now_s: float) -> None:
@@ -33,14 +46,16 @@ class Disappearances:
             self._earlier.popleft()
 
     def is_mass(self, now_s: float, *, after_outage: bool) -> bool:
-        """Return True if the recent losses are a mass disappearance.
+        """Return True if enough instances disappeared recently to suggest a registry failure.
 
-        Either many instances are gone and they were the majority, or the last few instances
-        disappeared together.
+        This is the case if many instances disappeared and they outnumber the remaining ones, or if
+        several instances disappeared together and none remain.
         """
         left = self._counts[0]
         lost = self._lost_since(now_s - WINDOW_S)
-        many = 2 if after_outage else MANY  # After an outage, data loss is likely.
+        # Use a lower threshold after an outage, because the registry may have restarted without its
+        # data.
+        many = 2 if after_outage else MANY
         return (lost >= many and lost > left) or (left == 0 and self.is_in_doubt(now_s))
 
     def is_in_doubt(self, now_s: float) -> bool:

@@ -1,7 +1,8 @@
-"""A registry-neutral instance, and the marker that distinguishes copies from originals.
+"""Represent service instances independently of the type of registry that stores them.
 
-The marker lists the registries that a copy has passed through, like the AS path in BGP (RFC 4271,
-section 9.1.2). An entry is never copied to a registry on its own path, so syncs cannot form a loop.
+An instance that a sync has written is called a *copy*. Its metadata contains a marker that lists
+the registries it has passed through, like the AS path in BGP (RFC 4271, section 9.1.2). An instance
+is never synced to a registry that is already in this list, so syncs cannot form a loop.
 """
 
 import hashlib
@@ -30,15 +31,18 @@ from waypost.model import (
 UNREADABLE: Final = (Invalid, ValueError, RecursionError, msgspec.MsgspecError)
 """The exceptions that translating a malformed entry can raise."""
 MARK: Final = "waypost-sync"
-"""The metadata key for a copy's path, a comma-separated list of registries starting at the origin.
+"""The metadata key that marks an instance as synced from another registry.
+
+The value is a comma-separated list of the registries that the instance has passed through, starting
+with the one where it was first registered.
 """
 ID_KEY: Final = "waypost-id"
-"""The metadata key that stores a copy's id in registries that have no instance ids."""
+"""The metadata key that stores a synced instance's id in registries without instance ids."""
 _NOT_IN_ID: Final = re.compile(r"^[^A-Za-z0-9]|[^A-Za-z0-9._:@-]")
 
 
 class BackendEntry(msgspec.Struct, frozen=True, gc=False):
-    """An instance as stored in one registry. It may exceed Waypost's limits."""
+    """An instance as stored in one registry. Its fields may exceed Waypost's size limits."""
 
     key: str
     """The key that identifies the instance within its service in that registry."""
@@ -49,18 +53,18 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def path(self) -> list[str]:
-        """The registries that this copy has passed through. Empty for an original."""
+        """The registries that this instance was synced through, or an empty list if not synced."""
         mark = self.instance.meta.get(MARK)
         return mark.split(",") if mark else []
 
     @property
     def source(self) -> str:
-        """The registry that this entry was directly copied from. Empty for an original."""
+        """The registry that this instance was last synced from, or "" if it was not synced."""
         return self.instance.meta.get(MARK, "").rpartition(",")[2]
 
     @property
     def written_service(self) -> str:
-        """The service name to use when writing the copy to a registry without namespaces."""
+        """The service name to use when writing this instance to a registry without namespaces."""
         return self.spelling or dotted_name(self.instance.shown_service)
 
     @property
@@ -74,19 +78,22 @@ Services = dict[ServiceName, Entries]
 
 
 def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
-    """Return a marked copy of an entry from the registry ``source``.
+    """Return a copy of ``entry`` with a new id and a marker that names the ``source`` registry.
 
     ``spelling`` is the target registry's spelling of the service name.
 
-    A copy never reuses the id of its original. A provider that migrates to the target keeps its id,
-    so a delayed write by the sync could otherwise overwrite or delete its new registration.
+    The copy needs a new id because a provider that migrates to the target registry keeps the
+    original id. If the ids were equal, a delayed write by the sync could overwrite or delete the
+    provider's new registration.
     """
     instance = entry.instance
     copy_id = f"{instance.id}@{source}"
     if len(copy_id) > ID_CHARS_MAX or _NOT_IN_ID.search(copy_id):
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
-    meta.pop(NOTES_KEY, None)  # The notes contain the original's id and node.
+    # Remove the notes, because they contain the id and node of the source instance, which do not
+    # apply to the copy.
+    meta.pop(NOTES_KEY, None)
     return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
 
 
@@ -148,5 +155,7 @@ def address_of(instance: Instance) -> str:
 def split_address(address: str) -> tuple[str, int]:
     try:
         return parse_host_port(address)
-    except ValueError:  # Don't quote the text, which could be any value in a key-value store.
+    # Leave the text out of the error message. It comes from a key-value store and could be a
+    # secret.
+    except ValueError:
         raise Invalid("The address is not in host:port format.") from None

@@ -16,7 +16,10 @@ from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 POLL_S: Final = 0.5
 """Minimum pause between polls, which balances sync latency against load on the registry."""
 _PAUSES_PER_READ: Final = 3
-"""The pause as a multiple of the read time, so that polling takes about a quarter of the time."""
+"""The pause between polls, as a multiple of the time that the last poll took.
+
+With this value, the sync spends about a quarter of its time polling.
+"""
 
 
 class HttpBackend(SingleWrites):
@@ -27,7 +30,7 @@ class HttpBackend(SingleWrites):
 
     @abstractmethod
     async def watch(self) -> None:
-        """Implement ``follow``. This is called once the HTTP client is ready."""
+        """Keep ``services`` up to date. ``follow`` calls this after creating the HTTP client."""
 
     async def follow(self) -> None:
         self.headers = {"Accept": "application/json"}
@@ -53,12 +56,14 @@ class HttpBackend(SingleWrites):
     async def keep_renewing(
         self, renew: Callable[[BackendEntry], Awaitable[None]], every_s: float
     ) -> None:
-        """Renew the leases of this sync's copies every ``every_s`` seconds."""
+        """Renew the leases of the instances that this sync wrote, every ``every_s`` seconds."""
 
         async def renew_present(place: tuple[str, str]) -> None:
             entry = self.services.get(place[0], {}).get(place[1])
             if entry is not None and entry.source == self.copies_from:
-                with suppress(Rejected):  # The copy is gone, and the next read will notice.
+                # A rejection means that the instance no longer exists. The next poll detects that,
+                # so the error can be ignored.
+                with suppress(Rejected):
                     await renew(entry)
 
         while True:
@@ -75,7 +80,8 @@ def refusal(method: str, path: str, status: int, body: bytes | bytearray) -> Way
     message = f"{method} {path} returned {status} {text}"
     if status == 401 or (status == 403 and method == "GET"):
         return Unauthenticated(f"{message.rstrip('. ')}. Check the token file.")
-    # Status 500 counts as a rejection, because Consul and Nacos use it for invalid instances.
+    # Treat status 500 as a rejection instead of an outage, because Consul and Nacos return it for
+    # invalid instances.
     return Unavailable(message) if status == 429 or status > 500 else Rejected(message)
 
 

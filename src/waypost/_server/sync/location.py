@@ -47,10 +47,12 @@ class Location(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name that identifies this registry in the markers of copies."""
+        """The name that identifies this registry in the metadata of instances synced from it."""
         parts = [self.backend_type, min(self.addresses, default=""), self.path.strip("/")]
         scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
-        if self.backend_type == "zookeeper":  # A path has only one layout.
+        # A ZooKeeper path can have only one layout, so the layout is not needed to make the name
+        # unique.
+        if self.backend_type == "zookeeper":
             scope.pop("layout", None)
         parts += [scope.get(key, "") for key in _SCOPE]
         name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")

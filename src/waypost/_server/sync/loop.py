@@ -1,6 +1,7 @@
-"""The main loop of a sync, which watches both registries and applies the steps for each direction.
+"""Run the main loop of a sync, which watches both registries and writes the differences.
 
-Nothing is written while either registry is unreachable, so the other keeps its last known state.
+Nothing is written while either registry is unreachable, so the instances that were already synced
+remain unchanged.
 """
 
 import asyncio
@@ -27,15 +28,19 @@ RECONNECT_S: Final = 0.5
 RECONNECT_S_MAX: Final = 5.0
 """Maximum reconnect delay, so that syncing resumes soon after a long outage."""
 GATHER_S: Final = 0.02
-"""Delay before comparing, so that changes in quick succession are handled as one batch."""
+"""The delay before comparing the registries, so that a burst of changes is handled as one batch."""
 TICK_S: Final = 0.5
-"""How often pending retries and delayed deletions are checked. It is a fraction of their delays."""
+"""How often to check whether a pending retry or a delayed deletion is due.
+
+The interval is much shorter than those delays, so it adds little to them.
+"""
 PROGRESS_S: Final = 5.0
-"""Interval between progress messages, so that a long copy is visible without flooding the log."""
+"""The interval between progress messages during a long sync. It keeps them from flooding the log.
+"""
 WARNING_CHARS_MAX: Final = 600
 """Maximum length of a warning, which may quote arbitrary data from a registry."""
 STEPS_PER_WRITE: Final = 2_000
-"""Steps per call to ``Backend.write``. Progress is recorded and reported between calls."""
+"""The maximum number of changes per ``Backend.write`` call. Progress is reported between calls."""
 _T = TypeVar("_T")
 
 
@@ -56,17 +61,20 @@ class Sync:
         self._hold_s = hold_s
         self._patterns = [pattern.lower() for pattern in services]
         self._matches: dict[ServiceName, list[str]] = {}
-        """The patterns that matched each service. A service stays selected when it becomes empty.
+        """The ``--service`` patterns that matched each service.
+
+        Matches are cached, so that a service remains selected after its last instance is removed.
         """
         self._warnings: dict[tuple[str, Backend], str] = {}
         self._writes: dict[Backend, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
         """Called with all current warnings whenever they change."""
         self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
-        """Called with the source and target when a direction has finished its initial copy."""
+        """Called with the source and target after the initial sync in that direction has finished.
+        """
 
     async def run(self) -> None:
-        """Keep the copies up to date until the task is canceled."""
+        """Keep the registries in sync until the task is canceled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 for source, target in self._directions:
@@ -77,7 +85,7 @@ class Sync:
             raise errors.exceptions[0] from None
 
     async def differences(self) -> list[tuple[Backend, SyncStep]]:
-        """Return the steps that ``run`` would perform now, each with its target backend."""
+        """Return the changes that ``run`` would make now, each with its target backend."""
         found: list[tuple[Backend, SyncStep]] = []
         async with connected(self._backends[0]), connected(self._backends[1]):
             for source, target in self._directions:
@@ -91,7 +99,7 @@ class Sync:
         return found
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
-        """Remove the copies that ``run`` wrote. The source registry does not have to exist."""
+        """Remove the instances that ``run`` wrote. The source registry does not have to exist."""
         done: list[tuple[Backend, SyncStep]] = []
         for source, target in self._directions:
             if not source.is_named:
@@ -144,17 +152,20 @@ class Sync:
         while True:
             try:
                 await _in_own_task(backend.follow())
-            except Exception as error:  # Each client library raises its own exception types.
+            # Catch everything, because each client library raises its own exception types.
+            except Exception as error:
                 log.debug("The connection to %s failed.", backend.name, exc_info=True)
                 self._warn(
                     "away",
                     backend,
-                    f"{str(_failure(backend, error)).rstrip('. ')}. All copies are left unchanged.",
+                    f"{str(_failure(backend, error)).rstrip('. ')}. Instances that were already "
+                    "synced are left unchanged.",
                 )
             pause_s = RECONNECT_S if backend.is_current else min(1.3 * pause_s, RECONNECT_S_MAX)
             backend.is_current = False
             backend.attempts += 1
-            if write := self._writes.pop(backend, None):  # Abort the write on the dead connection.
+            # The connection has failed, so abort any write in progress by expiring its timeout.
+            if write := self._writes.pop(backend, None):
                 write.reschedule(0)
             await asyncio.sleep(pause_s)
 
@@ -189,8 +200,8 @@ class Sync:
                 changed.update(source.services, target.services)
             comparing = reconciler.steps_by_service(self._chosen(changed), time.monotonic())
             changed.clear()
-            # Yield to the event loop, because comparing a large registry takes seconds and
-            # connections would time out.
+            # Comparing a large registry takes seconds. Yield to the event loop regularly, so that
+            # connections do not time out in the meantime.
             found = dict([each async for each in cooperatively(comparing) if each])
             if attempts != (source.attempts, target.attempts):
                 note(found)
@@ -266,12 +277,13 @@ class Sync:
 async def _apply_steps(
     reconciler: Reconciler, steps: list[SyncStep], target: Backend
 ) -> list[SyncStep]:
-    """Write the steps to the target, and return a ``skip`` step for each rejected write."""
+    """Apply the changes to the target, and return a ``skip`` step for each rejected change."""
     puts = [step for step in steps if step.copy]
     removals = [step for step in steps if step.action == "remove"]
     refused: list[SyncStep] = []
     done, reported_s = Counter[str](), time.monotonic()
-    for group in (puts, removals):  # Add first, so that a service is never briefly empty.
+    # Write additions before removals, so that a service is not temporarily left without instances.
+    for group in (puts, removals):
         for start in range(0, len(group), STEPS_PER_WRITE):
             batch = group[start : start + STEPS_PER_WRITE]
             refusals = await target.write(batch)
@@ -330,21 +342,26 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
 async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
     """Await ``work`` in a separate task, to isolate the caller from a ``TaskGroup`` failure.
 
-    In Python 3.11.2, such a failure leaves the task marked as canceling, and its next expired
-    ``asyncio.timeout`` raises ``CancelledError``.
+    In Python 3.11.2, a failed ``TaskGroup`` leaves its parent task marked as being canceled. The
+    next ``asyncio.timeout`` that expires in that task then raises ``CancelledError`` instead of
+    ``TimeoutError``.
     """
     try:
         return await asyncio.create_task(work)
     except Exception as error:
-        # A TaskGroup that fails during cancellation raises only its own errors. Callers retry after
-        # an error, so they would never stop unless the cancellation is restored.
+        # If a TaskGroup fails while it is being canceled, it raises its own errors instead of
+        # CancelledError. Restore the cancellation here, or the caller would retry and never stop.
         if (task := asyncio.current_task()) and task.cancelling():
             raise asyncio.CancelledError from error
         raise
 
 
 def _warn_of_other_names(source: Backend, target: Backend) -> None:
-    """Warn about copies that may be orphaned because a URL change has renamed the source."""
+    """Warn if the target has instances from another registry of the same type as the source.
+
+    A registry's default name is derived from its URL. If the URL has changed, the instances that
+    were synced under the old name are no longer updated or removed.
+    """
     names = {entry.source for each in target.services.values() for entry in each.values()}
     for name in sorted(names - {source.name}):
         if name.startswith(f"{source.backend_type}-"):

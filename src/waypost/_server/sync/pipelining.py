@@ -1,7 +1,8 @@
-"""HTTP/1.1 pipelining, which sends many GET requests without waiting for each response.
+"""Send many GET requests on one connection using HTTP/1.1 pipelining.
 
-Syncing a Consul with a thousand services takes a thousand requests after each change. With httpx,
-each would cost a millisecond of CPU time, and no maintained client library supports pipelining.
+Syncing a Consul catalog with a thousand services takes a thousand requests after each change. With
+httpx, each request would cost a millisecond of CPU time. No maintained client library supports
+pipelining, so it is implemented here.
 
 Source: RFC 9112, section 9.3.2.
 """
@@ -24,9 +25,9 @@ AHEAD_MAX: Final = 100
 _READ_BYTES: Final = 1 << 20
 """Size of the read buffer. It is large so that one read can return many responses."""
 _FEW_BYTES: Final = 16_384
-"""A read smaller than this means that responses arrive slowly, so reading pauses to batch them."""
+"""Reading pauses after a read smaller than this, so that more responses can accumulate."""
 _GATHER_S: Final = 0.02
-"""Length of that pause. It collects many responses but is short compared with a poll."""
+"""How long reading pauses after a small read. It is short compared with the poll interval."""
 
 
 class PipelinedResponse(msgspec.Struct):
@@ -100,14 +101,19 @@ async def get_each(
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
-    with suppress(ConnectionResetError):  # The server closed with unread requests.
+    # The server resets the connection if it closes it with requests still unread. Treat that as the
+    # end of the stream.
+    with suppress(ConnectionResetError):
         async with asyncio.timeout(TIMEOUT_S):
             return await reader.read(_READ_BYTES)
     return b""
 
 
 async def _let_responses_gather(writer: asyncio.StreamWriter) -> None:
-    """Pause reading briefly, because a wakeup per small response costs more than parsing it."""
+    """Pause reading briefly, so that the next read returns several responses.
+
+    Waking up for each small response would cost more CPU time than parsing it.
+    """
     transport = cast("asyncio.Transport", writer.transport)
     transport.pause_reading()
     await asyncio.sleep(_GATHER_S)

@@ -1,12 +1,12 @@
-"""Computes the writes that give the target registry a copy of each instance in the source.
+"""Compute the writes that give the target registry a copy of each instance in the source.
 
-The reconciler compares states instead of queuing events, so a missed change does no harm. It has no
-clock and does no I/O.
+The reconciler compares the current state of both registries instead of replaying events, so a
+missed event does no harm. It does not read the clock or perform I/O.
 
 Invariants:
 
-- It only modifies copies that came from its own source.
-- It never copies an entry to a registry that the entry has already passed through.
+- The reconciler only modifies instances that were synced from its own source registry.
+- It never syncs an instance to a registry that the instance has already passed through.
 """
 
 from collections.abc import Iterable, Iterator
@@ -85,7 +85,7 @@ class _Written(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Gone(msgspec.Struct, gc=False):
-    """The removal timer of a copy whose original has disappeared."""
+    """The removal timer for a synced instance that no longer exists in the source registry."""
 
     since_s: float
     wait_s: float
@@ -98,16 +98,17 @@ class _ServiceState(msgspec.Struct):
     written: dict[str, _Written] = {}
     gone: dict[str, _Gone] = {}
     copies: Entries = {}
-    """The target's entries that were copied from the source."""
+    """The entries in the target registry that were synced from the source registry."""
     others: Entries = {}
-    """The target's remaining entries."""
+    """The entries in the target registry that were not synced from the source registry."""
     others_before: int | None = None
-    """The smallest size of ``others`` since the source last grew.
+    """The smallest size of ``others`` since the service last gained an instance in the source.
 
-    Entries beyond this count may have migrated from the source.
+    If ``others`` is now larger, the extra instances may have migrated from the source to the
+    target.
     """
     prepared_before: int = 0
-    """The number of source entries when the source last grew."""
+    """The number of instances in the source registry just after that number last increased."""
 
     @property
     def arrivals(self) -> int:
@@ -121,11 +122,14 @@ class Reconciler:
         self._source, self._target, self._hold_s = source, target, hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings: dict[ServiceName, str] = {}
-        """The target's spelling of each service name. It outlives the instances, as consumers do.
+        """The target registry's spelling of each service name.
+
+        The spelling is retained after the last instance is removed, because consumers still look
+        the service up by that name.
         """
         self._waiting: set[ServiceName] = set()
         self._outdated: set[ServiceName] = set()
-        """The services with a newly rejected update, which must be compared again."""
+        """The services that must be compared again because the target just rejected an update."""
         self._disappearances = Disappearances()
         self._is_first, self._source_was_away = True, False
 
@@ -137,16 +141,17 @@ class Reconciler:
     def steps(
         self, changed: Iterable[ServiceName], now_s: float
     ) -> dict[ServiceName, list[SyncStep]]:
-        """Return the steps for the changed services. The first call must list all services."""
+        """Return the sync actions for changed services. The first call must list all services."""
         return dict(filter(None, self.steps_by_service(changed, now_s)))
 
     def steps_by_service(
         self, changed: Iterable[ServiceName], now_s: float
     ) -> Iterator[tuple[ServiceName, list[SyncStep]] | None]:
-        """Yield the steps for each changed service, so that the caller can pause in between.
+        """Yield the sync actions for each changed service, so that the caller can pause in between.
 
-        All services are read before any is compared, because a deletion depends on how many other
-        instances have disappeared. None is yielded after each service is read.
+        All services are read before any is compared, because the decision to delete an instance
+        depends on how many instances have disappeared in total. During that first phase, None is
+        yielded after each service.
         """
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
         names, self._outdated = names | self._outdated, set()
@@ -154,7 +159,9 @@ class Reconciler:
             self._read(name, now_s)
             yield None
         wait_s = self._wait_of_deletions(now_s)
-        if wait_s > DOUBT_S:  # Deletions that are already delayed are part of the same event.
+        # This is a mass disappearance. Deletions that are already pending probably have the same
+        # cause, so extend their delay too.
+        if wait_s > DOUBT_S:
             for name in self._waiting:
                 for gone in self._services[name].gone.values():
                     if gone.wait_s < wait_s:
@@ -173,7 +180,7 @@ class Reconciler:
             yield name, steps
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
-        """Record the result of a write, so that the step is not repeated immediately."""
+        """Record the result of a write, so that the same write is not repeated immediately."""
         name = step.entry.instance.service
         until_s = now_s + (RETRY_S if refusal else self._target.lag_s)
         written = _Written(step.entry if step.copy else None, until_s, refusal)
@@ -183,7 +190,11 @@ class Reconciler:
             self._outdated.add(name)
 
     def note_outage(self, *, of_source: bool) -> None:
-        """Reset the state after an outage, so that lost data is not mistaken for a migration."""
+        """Discard the pending writes and migration counts after a registry was unreachable.
+
+        The registry may have lost its data, and the old counts could make that look as if instances
+        had migrated from the source to the target.
+        """
         self._source_was_away = of_source
         for service in self._services.values():
             service.written.clear()
@@ -226,11 +237,11 @@ class Reconciler:
                 service.copies[key] = written.entry
 
     def _spelling(self, name: ServiceName, service: _ServiceState) -> str:
-        """Return the spelling of the service name that the target's consumers look up.
+        """Return the spelling of the service name that consumers use in the target registry.
 
-        Some registries treat ``orderService`` and ``orderservice`` as different paths. The spelling
-        is taken from the target's own providers or, once those have migrated, from the existing
-        copies.
+        Some registries treat ``orderService`` and ``orderservice`` as different services. The
+        spelling is taken from the instances that are registered directly in the target. If there
+        are none, it is taken from the instances that were synced earlier.
         """
         known = self._spellings.get(name, "")
         own = {entry.spelling for entry in service.others.values() if not entry.source}
@@ -253,7 +264,9 @@ class Reconciler:
             stored = self._target.stored(copy)
             if stored is not None and stored.instance.service != copy.instance.service:
                 raise Invalid(f"The {backend_type} backend cannot store this service name.")
-            if stored is not None and stored.path != copy.path:  # It would look like an original.
+            # The backend would lose the sync marker in the metadata, so the instance could no
+            # longer be recognized as synced.
+            if stored is not None and stored.path != copy.path:
                 raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
         except UNREADABLE as error:
             return _Prepared(entry, copy, None, str(error))
@@ -262,7 +275,8 @@ class Reconciler:
     def _wait_of_deletions(self, now_s: float) -> float:
         services, counts = self._services.values(), self._disappearances
         moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
-        # Existing copies show how many instances the source had at the last sync.
+        # On the first run, there is no earlier count of source instances to compare with. Use the
+        # number of instances that a previous sync wrote to the target.
         if self._is_first:
             self._is_first = False
             counts.note(sum(len(each.copies) for each in services), moved, now_s)
@@ -287,7 +301,9 @@ class Reconciler:
         unwanted = sorted(service.copies.keys() - wanted.keys())
         ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
         if service.arrivals >= len(unwanted):
-            wait_s = 0.0  # The service has migrated, so its old addresses will soon be dead.
+            # The target has gained at least as many instances of its own as are being removed, so
+            # the service has probably migrated. Remove the old addresses without delay.
+            wait_s = 0.0
         for key in unwanted:
             entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
             if entry.instance.id in ids:
@@ -303,8 +319,12 @@ class Reconciler:
 
 
 def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:
-    """Return the copies that the target should have, as (read back, written) pairs by key."""
-    # If syncs form a ring, an instance arrives by two paths. The shorter path wins.
+    """Return the synced instances that the target registry should contain, by key.
+
+    Each value is a pair of the entry as the target would report it and the entry to write.
+    """
+    # If several syncs form a ring, the same instance can reach the target by two routes. Keep only
+    # the one that passed through fewer registries.
     rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
     for entry in service.others.values() if service.prepared else ():
         if path := entry.path:
@@ -319,7 +339,8 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
             paths = rivals.get((path[0], address_of(copy.instance)))
             if paths and min(paths) < (len(path), path):
                 continue
-        # A registry without ids stores only one instance per address.
+        # A registry without instance ids can store only one instance per address, so keys can
+        # collide. Prefer a healthy instance in that case.
         if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
             wanted[stored.key] = stored, copy
     return wanted

@@ -30,10 +30,14 @@ from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network
 Verdict = Literal["always", "registrant", "never"]
-"""Whether an address is allowed. ``registrant`` allows it only for registrations sent from it."""
+"""The policy decision for a target address.
+
+``registrant`` means that the node may connect to the address only if the registration request came
+from that same address.
+"""
 
 ANYWHERE: Final = "*"
-"""Stored instead of the source host if the registering identity may use any address."""
+"""The ``registered_from`` value for an identity that may register checks for any address."""
 _METADATA: Final = frozenset(
     map(
         IPv4Address,
@@ -119,7 +123,7 @@ class AllowedAddresses:
 
 
 def network_of(host: str) -> str:
-    """Return the network that counts as one client: an IPv4 address or an IPv6 /64."""
+    """Return the key used to group a client's connections: its IPv4 address or IPv6 /64 prefix."""
     found = read_address(host)
     return str(IPv6Network((found, 64), False) if isinstance(found, IPv6Address) else found or host)
 
@@ -130,7 +134,9 @@ def _is_never_allowed(address: Address) -> bool:
     if isinstance(address, IPv4Address):
         return False
     last = IPv4Address(int(address) & 0xFFFF_FFFF)
-    if last in _METADATA:  # A NAT64 gateway with a custom prefix uses this form.
+    # A NAT64 gateway with a custom prefix embeds the IPv4 address in the last 32 bits, so this
+    # address could reach a metadata service.
+    if last in _METADATA:
         return True
     inner = last if any(address in network for network in _ENDS_WITH_IPV4) else address.sixtofour
     return inner is not None and _is_never_allowed(inner)

@@ -23,7 +23,10 @@ CONNECTIONS_PER_ADDRESS_MAX: Final = 256
 """The maximum number of concurrent connections per address, which protects the target from floods.
 """
 COUNTED_S: Final = 1.0
-"""The minimum time that a connection counts toward the limit, so that the rate is also bounded."""
+"""The minimum time that a connection counts toward ``CONNECTIONS_PER_ADDRESS_MAX``.
+
+This also limits the rate of short-lived connections.
+"""
 
 _T = TypeVar("_T")
 
@@ -34,7 +37,7 @@ class NotDialled(Rejected):
     def __init__(self, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
         self.is_busy = is_busy
-        """True if the only reason was the limit on connections per address."""
+        """True if the address is allowed, but its connection limit has been reached."""
 
 
 class Dialer:
@@ -86,7 +89,7 @@ class Dialer:
         ]
         if found:
             return found
-        # ``health_checks._FINDINGS`` matches the phrase after the colon.
+        # Do not reword the text after the colon, because ``health_checks._FINDINGS`` matches it.
         refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
         if "registrant" in verdicts.values():
             raise NotDialled(
@@ -107,7 +110,8 @@ class Dialer:
     async def _counting(self, address: str, talk: Callable[[str], Awaitable[_T]]) -> _T:
         if is_loopback(address):
             return await talk(address)
-        target = read_address(address)  # Normalize, so that all notations share one count.
+        # Normalize the address, so that different notations of it share one connection count.
+        target = read_address(address)
         if self._counted[target] >= CONNECTIONS_PER_ADDRESS_MAX:
             raise NotDialled(
                 f"This node has reached its limit of {CONNECTIONS_PER_ADDRESS_MAX} connections "
@@ -129,7 +133,11 @@ class Dialer:
 
 
 def _is_of_this_machine(address: str) -> bool:
-    """Return True if the address is local, in which case the kernel also picks it as the source."""
+    """Return True if the address belongs to this machine.
+
+    The kernel selects a local address as the source when connecting to that same address, so it is
+    enough to compare the two.
+    """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.connect((address, 9))  # Connecting a UDP socket sends no packets.

@@ -4,8 +4,8 @@ If a node runs out of descriptors, it cannot open the next log segment, connect 
 inspected by an operator. Some descriptors are therefore reserved, and new clients are rejected when
 only the reserve is left.
 
-No counter is needed. A new file always gets the lowest free descriptor (``open`` in POSIX.1-2017),
-so that number is a lower bound on the descriptors in use.
+Open descriptors are not counted. POSIX.1-2017 guarantees that ``open`` returns the lowest free
+descriptor, so opening a file yields a lower bound on the number of descriptors in use.
 """
 
 import contextlib
@@ -22,7 +22,10 @@ RESERVE_SHARE: Final = 8
 UNKNOWN: Final = 512
 """The assumed limit on Windows, which has no ``getrlimit``. It is the C runtime's default."""
 UNLIMITED: Final = 1 << 20
-"""The limit to use when the system has none. A higher limit can slow down child processes."""
+"""The open-file limit to use if the system sets none.
+
+A higher limit can slow down child processes.
+"""
 WARN_EVERY_S: Final = 10.0
 """The minimum time between warnings, so that a flood of clients does not also flood the log."""
 
@@ -47,7 +50,8 @@ def raise_files_max() -> None:
     if soft == resource.RLIM_INFINITY:
         return
     wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
-    with contextlib.suppress(ValueError, OSError):  # macOS may reject its own hard limit.
+    # On macOS, raising the soft limit to the reported hard limit can fail.
+    with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
 
 

@@ -1,4 +1,4 @@
-"""Resolve the host names that providers register, any number of which may be broken.
+"""Resolve registered host names without letting slow lookups block the rest of the node.
 
 ``getaddrinfo`` cannot be canceled, and blocks a thread for many seconds if a name server does not
 respond. The event loop's thread pool is small, is also needed to resolve peer names, and delays
@@ -16,7 +16,7 @@ from typing import Final
 CACHE_TTL_S: Final = 5.0
 """How long successful and failed lookups are cached. It is short so that DNS changes apply soon."""
 THREADS_MAX: Final = 16
-"""The maximum number of concurrent lookups. It bounds the threads that broken names can block."""
+"""The maximum number of concurrent lookups, which limits how many threads slow DNS can block."""
 _NAMES_MAX: Final = 4_096
 """The cache size at which completed lookups are discarded, which bounds memory use."""
 
@@ -63,7 +63,8 @@ class HostNames:
     def _start_threads(self, loop: asyncio.AbstractEventLoop) -> None:
         while self._queue and self._threads < THREADS_MAX:
             host = self._queue.popleft()
-            if not self._look_ups[host].waiting:  # All waiters have timed out.
+            # Every task that was waiting for this name has timed out, so skip the lookup.
+            if not self._look_ups[host].waiting:
                 del self._look_ups[host]
                 continue
             self._threads += 1

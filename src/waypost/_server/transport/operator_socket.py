@@ -1,11 +1,11 @@
-"""The Unix socket that gives admin access to root and to the user that runs the node.
+"""Provide admin access over a Unix socket to root and to the user that runs the node.
 
-The socket is ``waypost.sock`` in the data directory. The kernel reports the connecting user, so
-there is no token that could be lost. The socket serves HTTP, and also gives the command line a
+The socket is ``waypost.sock`` in the data directory. The kernel reports the uid of the connecting
+process, so no token is needed. The socket serves HTTP, and the CLI can also use it to request a
 connection string for the native port.
 
 A node on the default port creates a symlink to its data directory in a per-user directory, so that
-commands can find the socket without configuration.
+CLI commands can find the socket without configuration.
 """
 
 import contextlib
@@ -50,7 +50,7 @@ def operator_at(connection: socket.socket) -> int | None:
 
 
 def link_socket(data_dir: str, host: str) -> Path | None:
-    """Create the symlink through which this user's commands find the node's socket.
+    """Create a symlink to the data directory, so that this user's CLI commands can find the socket.
 
     Return the path of the symlink, or None if it cannot be created safely.
     """
@@ -83,7 +83,8 @@ def operator_connection_string(data_dir: Path) -> str:
 
 def find_operator_connection_string() -> str:
     """Return an operator connection string for a local node, or "" if none accepts this user."""
-    if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):  # Windows
+    # These features are not available on Windows.
+    if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
     for data_dir in (*links, _USUAL_DATA_DIR):
@@ -112,7 +113,8 @@ def _is_private(folder: Path) -> bool:
 def _network() -> int:
     """Return the id of this process's network namespace, or 0 if the system has no namespaces.
 
-    Containers can share a directory while having separate networks with the same addresses.
+    The id is part of the symlink name, because nodes in different containers can share a directory
+    and listen on the same address.
     """
     try:
         return Path("/proc/self/ns/net").stat().st_ino

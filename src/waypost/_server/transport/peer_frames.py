@@ -41,11 +41,18 @@ STREAM_CHUNK: Final = 82
 STREAM_END: Final = 83
 STREAM_DONE: Final = 84
 CLIENTS: Final = 85
-"""Reports a node's client count. It is sent every second while the node accepts new clients."""
+"""The frame type that reports a node's number of clients.
+
+A node sends this frame every second while it accepts new clients.
+"""
 
 
 class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies a node. The connecting node sends it first, and the welcome contains the reply."""
+    """The handshake message that identifies a node.
+
+    The connecting node sends it in a ``PEER_HELLO`` frame, and the accepting node replies with its
+    own in a ``PEER_WELCOME`` frame.
+    """
 
     version: int
     cluster: str
@@ -57,20 +64,25 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     address: str
     """The ``host:port`` at which peers can reach the sender's native port."""
     wants: int = 0
-    """The id of the intended recipient, in case another node has taken over its address."""
+    """The node id of the intended recipient, used to detect that another node now has its address.
+    """
     key: bytes = b""
-    """The SHA-256 of the sender's public key. The receiver overwrites it with the key from TLS."""
+    """The SHA-256 hash of the sender's public key.
+
+    The receiver does not trust this value, and replaces it with the hash of the key from the TLS
+    handshake.
+    """
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request from a node without a cluster for another node's cluster information."""
+    """A request for cluster information, sent by a node that has not joined a cluster yet."""
 
     version: int
     nid: int
     name: str
     address: str
     names: list[str]
-    """The node names in the sender's ``--cluster`` option. Empty if it only wants to join."""
+    """The node names in the sender's ``--cluster`` option, or empty if it is joining a cluster."""
 
 
 class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -82,14 +94,20 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cluster: str = ""
     """The cluster id, or "" if the node has no cluster yet."""
     epoch: bytes = b""
-    """The newest epoch that the node knows, encoded. It may be empty even if ``cluster`` is set."""
+    """The node's latest cluster configuration (epoch), encoded.
+
+    It may be empty even if ``cluster`` is set.
+    """
     released: bool = False
     addresses: dict[int, str] = {}
-    """Node addresses by id. They are needed because a single-node epoch contains no address."""
+    """The node addresses by id, sent separately because a single-node configuration has none."""
 
 
 class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to join with an invite. It is sent over TLS after verifying the fingerprint."""
+    """A request to join the cluster with an invite.
+
+    The joining node sends it over TLS, after verifying the cluster's fingerprint.
+    """
 
     invite: str
     name: str
@@ -111,9 +129,9 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
     request_id: int
     parts: list[bytes]
     origins: list[Origin | None]
-    """The origin of each part, or empty if no part has an origin."""
+    """The client origin of each write in ``parts``, or an empty list if none has an origin."""
     protocols: list[str] = []
-    """The protocol over which each part arrived, or empty if all parts are internal."""
+    """The client protocol of each write in ``parts``, or an empty list if all are internal."""
 
 
 class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -126,7 +144,10 @@ class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
     index: int
     outcomes: list[list[Outcome]]
     revisions: list[int] = []
-    """The revision of each write if any was a duplicate. If empty, all revisions are ``index``."""
+    """The revision of each write, included only if at least one write was a duplicate.
+
+    If the list is empty, every write has the revision ``index``.
+    """
 
 
 class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -162,7 +183,10 @@ class CallFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Offers a snapshot to a peer, with the snapshot's log position and the newest epoch."""
+    """Starts a snapshot transfer to a peer.
+
+    It contains the snapshot's log position and the latest cluster configuration (epoch).
+    """
 
     stream: int
     index: int

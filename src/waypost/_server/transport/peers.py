@@ -49,18 +49,25 @@ from waypost.errors import Invalid, ProtocolViolation, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 PING_S: Final = 0.25
-"""The ping interval for idle links. A peer must miss twelve pings to reach ``DEAD_S``."""
+"""The ping interval for idle connections. Twelve pings fit into the ``DEAD_S`` timeout."""
 WANTS: Final = "wants"
 DEAD_S: Final = 3.0
-"""How long a peer may be silent before both connections are reset. It tolerates short pauses."""
+"""How long a peer may send nothing before both connections to it are reset.
+
+The timeout is long enough to tolerate short pauses.
+"""
 UNSENT_BYTES_MAX: Final = 8 << 20
 """The send buffer limit per peer. It bounds the memory that a slow or dead peer can consume."""
 SMALL_BYTES: Final = 4 << 10
-"""Messages up to this size may use twice the buffer limit, so that heartbeats still get through."""
-UNFINISHED_BYTES_MAX: Final = 32 << 20
-"""The limit on buffered incomplete frames from all peers.
+"""The size up to which a message may be queued even if ``UNSENT_BYTES_MAX`` is exceeded.
 
-It is twice the amount that a legitimate peer may need to send before this node expects it.
+Such messages have twice the buffer limit, so that large messages cannot block heartbeats.
+"""
+UNFINISHED_BYTES_MAX: Final = 32 << 20
+"""The limit on the total size of partially received frames from all peers.
+
+A legitimate peer may send data before this node knows that it is a member. The limit is twice the
+amount that such a peer needs.
 """
 CONNECT_S: Final = 1.0
 """The timeout for connecting and the handshake, which need only a few round trips."""
@@ -70,16 +77,22 @@ BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
 """The longest reconnect delay. It bounds how long a recovered peer stays disconnected."""
 STABLE_S: Final = 1.0
-"""A link that lasted this long reconnects immediately. Others back off to avoid a busy loop."""
+"""The minimum lifetime of a connection that is reopened immediately after it closes.
+
+Shorter-lived connections are reopened with backoff, to avoid a busy loop.
+"""
 REPLACE_S: Final = 1.0
-"""How long an old connection stays open after the secret changes. It allows one connect attempt."""
+"""How long an old connection stays open after the cluster secret changes.
+
+This leaves time for one attempt to connect with the new secret.
+"""
 
 
 class PeerListener(Protocol):
     """The callbacks for events on peer connections."""
 
     def validate_peer(self, nid: int, key: bytes) -> None:
-        """Raise ``Invalid`` unless the key is allowed to act as the node ``nid``."""
+        """Raise ``Invalid`` unless ``key`` is an accepted public key for the node ``nid``."""
         ...
 
     def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
@@ -136,13 +149,13 @@ class Peers:
         self._is_closing = False
         self._timer = self._loop.call_later(PING_S, self._on_timer)
 
-    # Link management
+    # Connection management
 
     def want(self, peers: dict[int, str]) -> None:
-        """Set the expected peers by id and address.
+        """Set the expected peers, as a mapping from node id to address.
 
-        Links are kept to these peers and to any peer that connects to this node. All other links
-        are closed.
+        Outgoing connections are maintained to these peers and to any peer that connects to this
+        node. All other outgoing connections are closed.
         """
         if peers == self._wanted:
             return
@@ -150,7 +163,8 @@ class Peers:
         self._update_links()
 
     def _update_links(self) -> None:
-        # The address in a peer's hello is more recent than the address in the epoch.
+        # Prefer the address that a peer sent in its handshake, because it is more recent than the
+        # address in the cluster configuration.
         addresses_now = {nid: inbound.hello.address for nid, inbound in self._inbound.items()}
         addresses = self._wanted | {
             nid: address for nid, address in addresses_now.items() if address
@@ -166,7 +180,7 @@ class Peers:
                 self._links[nid] = PeerLink(self, nid, address)
 
     def reconsider(self) -> None:
-        """Disconnect peers that are no longer trusted, and replace links that use an old secret."""
+        """Disconnect untrusted peers, and replace connections that use an old cluster secret."""
         for inbound in (*self._inbound.values(), *self._replaced):
             if not self._is_trusted(inbound.hello.nid, inbound.credentials):
                 inbound.abort()
@@ -224,24 +238,24 @@ class Peers:
         return self._last_contact_ns.get(nid, 0)
 
     def hello_of(self, nid: int) -> PeerHello | None:
-        """Return the hello message of a peer, or None if the peer is not connected."""
+        """Return the handshake message of a peer, or None if the peer is not connected."""
         inbound = self._inbound.get(nid)
         return None if inbound is None else inbound.hello
 
     @property
     def present(self) -> Iterable[PeerHello]:
-        """The hello messages of the peers that are connected to this node."""
+        """The handshake messages of the peers that are connected to this node."""
         return [inbound.hello for inbound in self._inbound.values()]
 
     def is_up(self, nid: int) -> bool:
-        """Return True if the outgoing link to a peer is up."""
+        """Return True if the outgoing connection to a peer is established."""
         link = self._links.get(nid)
         return link is not None and link.is_up
 
     # Sending
 
     def send(self, nid: int, kind: int, body: bytes) -> bool:
-        """Send a frame. Return False if the link is down or its send buffer is full."""
+        """Send a frame. Return False if the peer is disconnected or its send buffer is full."""
         link = self._links.get(nid)
         return link is not None and link.send(kind, body)
 
@@ -256,8 +270,9 @@ class Peers:
         """Accept or reject a connection whose first frame is ``PEER_HELLO``."""
         try:
             credentials = peer_credentials(transport)
-            # A peer uses a new secret only after the rotation is committed. This node may be unable
-            # to learn that from the log, because the other nodes already reject its old secret.
+            # If the peer uses the new cluster secret, the rotation must have been committed, so
+            # switch to that secret too. This node cannot wait for the log entry, because the other
+            # nodes may already reject its old secret.
             self.keys.use_staged(credentials.fingerprint)
             self.require_secret(credentials)
             hello = msgspec.structs.replace(
@@ -281,7 +296,7 @@ class Peers:
         before = self._inbound.pop(hello.nid, None)
         if (
             before is not None and before.credentials != credentials
-        ):  # Its last frames may still be in transit.
+        ):  # Keep the old connection open briefly, because frames may still be in transit on it.
             self._replaced.add(before)
             self._loop.call_later(REPLACE_S, before.abort)
         elif before is not None:
@@ -307,7 +322,10 @@ class Peers:
         self._listener.validate_peer(nid, credentials.key)
 
     def refused(self, error: Invalid) -> None:
-        """Handle a rejection by a peer, and record it if this node was removed."""
+        """Handle a peer's rejection of the handshake.
+
+        If the peer reports that this node was removed from the cluster, record and log the message.
+        """
         if error.field == "removed" and not self.removal:
             self.removal = error.message
             log.error("%s Stop this node and erase its data directory.", self.removal)
@@ -322,7 +340,8 @@ class Peers:
                 field="cluster",
             )
         if hello.wants not in (0, self.me.nid):
-            # Accepting this misdirected connection would close the peer's existing connection.
+            # The peer meant to connect to a different node. Reject the connection, because
+            # accepting it would replace the peer's existing connection to this node.
             raise Invalid(
                 f"{who} tried to reach node {hello.wants:08x}, but this address now belongs to "
                 f"node {self.me.name!r} ({self.me.nid:08x}).",
@@ -345,7 +364,7 @@ class Peers:
     # Callbacks from the connections
 
     def on_frames(self, inbound: "_Inbound", frames: list[tuple[int, int, bytes]]) -> None:
-        """Record the contact, and pass the received frames to the listener."""
+        """Update the peer's last contact time, and pass the received frames to the listener."""
         self._last_contact_ns[inbound.hello.nid] = self._clock()
         if len(frames) == 1 and frames[0][0] == peer_frames.PEER_PING:
             return
@@ -367,7 +386,9 @@ class Peers:
             del self._inbound[nid]
             if not self._is_closing:
                 if nid not in self._wanted:
-                    self._update_links()  # The peer will send its address again when it reconnects.
+                    # The peer is not a known member, so close the outgoing connection too. The peer
+                    # sends its address again if it reconnects.
+                    self._update_links()
                 self._listener.peer_left(nid)
 
     def link_up(self, link: "PeerLink") -> None:
@@ -437,7 +458,8 @@ class PeerLink(asyncio.Protocol):
 
     async def _keep_connected(self) -> None:
         backoff = BACKOFF_MIN_S
-        # True after the link breaks, until it is known whether the peer's process has exited.
+        # True from the time the connection breaks until a refused reconnect confirms that the
+        # peer's process has exited.
         may_have_ended = False
         while True:
             self._connect_now.clear()
@@ -456,7 +478,9 @@ class PeerLink(asyncio.Protocol):
                 self._peers.link_down(self)
                 if self._loop.time() - connected_at > STABLE_S:
                     self._drop()
-                    continue  # Retry now. A refused connection shows that the peer has exited.
+                    # Reconnect without delay. If the peer has exited, the attempt is refused, which
+                    # detects the failure quickly.
+                    continue
             self._drop()
             with contextlib.suppress(TimeoutError):
                 # Avoid wait_for, which in Python 3.11 can swallow the cancellation of this task.
@@ -500,7 +524,7 @@ class PeerLink(asyncio.Protocol):
         self._connect_now.set()
 
     def send(self, kind: int, body: bytes) -> bool:
-        """Queue a frame. Drop it and return False if the link is down or the buffer is full."""
+        """Queue a frame. Drop it and return False if disconnected or if the buffer is full."""
         transport = self._transport
         if transport is None or not self.is_up:
             return False
@@ -525,13 +549,13 @@ class PeerLink(asyncio.Protocol):
         self._outbox_bytes = 0
 
     def ping(self) -> None:
-        """Send a ping if the link has been idle since the previous call."""
+        """Send a ping if nothing has been sent on this connection since the previous call."""
         if self.is_up and not self._has_sent:
             self.send(peer_frames.PEER_PING, b"")
         self._has_sent = False
 
     def abort(self) -> None:
-        """Abort the current connection. The link then reconnects."""
+        """Abort the current connection. A new connection is then opened automatically."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -553,7 +577,7 @@ class PeerLink(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Handle the response to the hello, which is the only frame that the peer sends."""
+        """Handle the handshake response, which is the only frame received on this connection."""
         try:
             for kind, _, body in self._reader.feed(data):
                 if kind == PEER_WELCOME and not self._welcomed.done():

@@ -20,7 +20,9 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, Rank, TlsListener
 
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
-"""The buffer limit for a connection without a handler. A client needs to send only its handshake.
+"""The maximum amount of data buffered for a connection that has no handler yet.
+
+A client only needs to send its handshake before it receives a response.
 """
 _UNSENT_BYTES_MAX: Final = 128 << 10
 """The limit on unsent data in the kernel. It is low so that slow readers are detected early."""
@@ -62,7 +64,10 @@ class NativePort:
         return address[0], address[1]
 
     def _enable_tls(self) -> None:
-        """Enable TLS once a secret exists, reusing the sockets so that no connection is refused."""
+        """Enable TLS on the port if the node has a cluster secret.
+
+        The listening sockets are reused, so no connection is refused during the switch.
+        """
         if self.keys.accepts is None or self._server is None or not self._server.is_serving():
             return
         sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in self._server.sockets]

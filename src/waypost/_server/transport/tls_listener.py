@@ -35,18 +35,24 @@ _PAUSE_S: Final = 0.001
 _PAUSE_PER_SPENT: Final = 2
 """The ratio of pause time to handshake time. It limits handshakes to a third of the CPU time."""
 BEGIN_S: Final = 5.0
-"""The time limit for completing a handshake, so that idle connections cannot hold their slots."""
+"""The timeout for a TLS handshake, so that idle clients cannot fill the connection queue."""
 _ACCEPTS_AT_ONCE: Final = 16
 """The maximum number of accepts per event loop iteration, so that a flood cannot block the loop."""
 _ACCEPT_AGAIN_S: Final = 0.1
-"""The delay after a failed accept. The socket stays readable, so retrying directly would spin."""
+"""The delay before retrying a failed ``accept`` call.
+
+The socket remains readable after the failure, so an immediate retry would cause a busy loop.
+"""
 _TLS: Final = b"\x16"
 """The first byte of a TLS handshake record (RFC 8446, section 5.1)."""
 _RECORD_HEAD_BYTES: Final = 5
 """The size of a TLS record header (RFC 8446, section 5.1)."""
 
 Rank = Literal["node", "client", "unauthenticated"]
-"""The unverified role that a ClientHello claims. It affects only the queueing of the handshake."""
+"""The type of client, as claimed in its TLS ClientHello.
+
+The claim is not verified, so it is only used to select a queue for the handshake.
+"""
 
 
 class HandshakeQueue:
@@ -82,7 +88,9 @@ class HandshakeQueue:
         try:
             await turn
         finally:
-            while waiting and waiting[0][0].done():  # The oldest waiters time out first.
+            # Remove finished waiters. The oldest ones time out first, so they are at the front of
+            # the queue.
+            while waiting and waiting[0][0].done():
                 waiting.popleft()
 
     def _pause(self) -> None:
@@ -190,8 +198,9 @@ class TlsListener:
                 head = await _peek(client, _RECORD_HEAD_BYTES)
                 context = None
                 if head.startswith(_TLS):
-                    # Wait for the whole record. Otherwise, many clients could pass the queue with a
-                    # partial record and then complete their handshakes simultaneously.
+                    # Wait for the whole ClientHello record before queueing. Otherwise, an attacker
+                    # could get many connections through the queue with partial records and then
+                    # complete all their handshakes at the same time.
                     size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
                     rank = self._rank(await _peek(client, size))
                     queue = self._queue_of_nodes if rank == "node" else self._queue
@@ -213,7 +222,8 @@ class TlsListener:
 def _has_left(client: socket.socket) -> bool:
     """Return True if the client has disconnected.
 
-    Handshakes for such clients would waste time and cause the next clients to time out too.
+    A handshake with a disconnected client would waste CPU time and delay the other queued clients,
+    which could then time out as well.
     """
     poll = select.poll()
     poll.register(client, getattr(select, "POLLRDHUP", select.POLLHUP))

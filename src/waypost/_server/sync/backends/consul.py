@@ -1,9 +1,13 @@
-"""The Consul backend. Copies are registered as external services on the node ``waypost-sync``.
+"""Sync instances to and from Consul.
 
-Consul cannot watch all instances with one query. Four blocking queries detect that something has
-changed, and the backend then compares the index of each service. A blocking query per service would
-not work, because Consul allows only 200 connections per address, and the queries of a stopped sync
-count toward that limit until they time out.
+Instances from other registries are registered as external services on the Consul node
+``waypost-sync``.
+
+Consul cannot watch all instances with one query. The backend uses four blocking queries to detect
+that something has changed, and then compares the modification index of each service to find out
+which services to read again. A blocking query per service would not work, because Consul allows
+only 200 connections per client address, and the queries of a stopped sync count toward that limit
+until they time out.
 
 Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
 """
@@ -34,9 +38,10 @@ _SERVICES: Final = "catalog/services"
 _TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
 _NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
 _NO_TAG: Final = {"tag": f"{NODE}:none"}
-"""This filter and ``_NO_NODE`` match nothing, so the response contains only an index.
+"""A query filter that matches nothing, for requests that only need the index header.
 
-Consul applies a tag filter before it looks up nodes and checks, which makes the query cheap.
+``_NO_NODE`` has the same purpose. Consul applies a tag filter before it looks up nodes and checks,
+which makes the query cheap.
 """
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
@@ -89,7 +94,7 @@ _decode_names = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class _Known(msgspec.Struct, frozen=True):
-    """The index and entries of a service at the last read."""
+    """The Consul index and the entries of a service, as of the most recent read."""
 
     index: str = ""
     entries: dict[int, BackendEntry] = {}
@@ -107,7 +112,8 @@ class ConsulBackend(HttpBackend):
     async def watch(self) -> None:
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
-        self.headers["Accept-Encoding"] = "identity"  # Compressing is slower than sending.
+        # Disable compression, which takes Consul more time than it saves in transfer.
+        self.headers["Accept-Encoding"] = "identity"
         await self._require_read_access()
         self._known, has_changed = {}, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
@@ -120,9 +126,14 @@ class ConsulBackend(HttpBackend):
                 await has_changed.wait()
 
     async def _require_read_access(self) -> None:
-        """Raise ``Unauthenticated`` if ACLs hide the catalog, which Consul reports as empty."""
+        """Raise ``Unauthenticated`` if Consul's ACLs do not allow reading the catalog.
+
+        Consul returns an empty catalog instead of an error in that case.
+        """
         _, nodes = await self._get("catalog/nodes", {})
-        if not _decode_rows(nodes):  # The catalog always contains the server nodes.
+        # Consul's own servers are always in the catalog, so an empty list means that access was
+        # denied.
+        if not _decode_rows(nodes):
             raise Unauthenticated(
                 "Consul lists no nodes, so no instances are visible. Provide a token file with "
                 "an ACL token that can read services and nodes."
@@ -162,7 +173,8 @@ class ConsulBackend(HttpBackend):
             self.show(old, new)
 
     def _names(self) -> set[str]:
-        # Consul lists every capitalization of a name, but a query for one returns them all.
+        # Consul lists names that differ only in case separately, but service queries are
+        # case-insensitive. Keep one spelling of each name, so that no instance is read twice.
         names = {
             name.lower(): name for name in sorted(_decode_names(self._responses[_SERVICES][1]))
         }
@@ -196,7 +208,9 @@ class ConsulBackend(HttpBackend):
                 continue
             with self.reading(name):
                 row = _decode_row(text)
-                if row.service.kind in ("", "typical"):  # Proxies only work inside the mesh.
+                # Skip service mesh proxies and gateways, because clients outside the mesh cannot
+                # use them.
+                if row.service.kind in ("", "typical"):
                     entries[key] = _entry_of(row)
         return entries
 
@@ -223,7 +237,9 @@ class ConsulBackend(HttpBackend):
         service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))
         body: dict[str, object] = {
             "Node": NODE,
-            "Address": "127.0.0.1",  # Required but unused, since each service has an address.
+            # Consul requires a node address, but never uses this one because each service has its
+            # own.
+            "Address": "127.0.0.1",
             "Service": msgspec.to_builtins(service),
             "Check": check | {"Name": f"Health in {copy.path[0]}", "ServiceID": service.id},
         }
@@ -249,7 +265,8 @@ def _entry_of(row: _Row) -> BackendEntry:
         meta,
     )
     weight, locality = instance.weight, service.locality or node.locality
-    # Consul also reports a weight of 1 if none was set.
+    # Consul reports a weight of 1 if none was set, so only a higher weight overrides the weight in
+    # the metadata.
     if (
         service.weights
         and service.weights.passing != _whole(weight)
@@ -278,7 +295,11 @@ def _whole(weight: float | None) -> int:
 
 
 def _id_of(copy: BackendEntry) -> str:
-    """Return a service id that is unique on the node, even though Consul ids ignore case."""
+    """Return a Consul service id for a synced instance that is unique on the sync's node.
+
+    Consul ids are case-insensitive, so a hash is used as the prefix unless the instance's key is
+    lowercase.
+    """
     name = copy.instance.service
     return f"{name if copy.key.islower() else digest(name + copy.key)}~{copy.key}"
 

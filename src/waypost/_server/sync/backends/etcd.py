@@ -1,11 +1,12 @@
-"""The etcd backend, which watches one prefix in the key layout of gRPC, go-zero or Dynamo.
+"""Sync instances to and from an etcd prefix, in the key layout of gRPC, go-zero or Dynamo.
 
     grpc      SERVICE/ID                  {"Addr": "host:port", "Metadata": ...}
     go-zero   SERVICE/LEASE               host:port
     dynamo    v1/instances/NAMESPACE/COMPONENT/ENDPOINT/ID
                                           {"transport": {"tcp": "host:port/..."}, ...}
 
-Clients of these frameworks call every listed address, so only healthy instances are written.
+Clients of these frameworks send requests to every listed address, so only healthy instances are
+written.
 
 Sources: etcd's ``client/v3/naming/endpoints``, go-zero's ``core/discov`` and ai-dynamo-runtime 1.6.
 """
@@ -83,7 +84,9 @@ class EtcdBackend(SingleWrites):
 
     async def _watch(self) -> None:
         prefix = self._prefix.encode()
-        # "0" sorts right after "/".
+        # The prefix ends with "/", and "0" is the next ASCII character, so this range covers
+        # exactly the keys with the prefix. Without a prefix, the special range ("\0", "\0") covers
+        # all keys.
         start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")
         known: dict[bytes, list[BackendEntry]] = {}
         self._known = known

@@ -1,7 +1,10 @@
-"""The Eureka backend, which polls and translates instances in the same way as the Eureka API.
+"""Sync instances to and from Eureka.
 
-Copies have a one-week lease, so they outlive the sync. They are still renewed regularly, because
-Eureka expects a heartbeat from each instance and stops evicting when too many are missing.
+The backend polls the server, and converts instances with the same code as Waypost's Eureka API.
+
+Synced instances have a one-week lease, so they remain registered if the sync stops. Their leases
+are still renewed regularly, because Eureka expects a heartbeat from each instance and stops
+evicting instances when too many heartbeats are missing.
 
 Source: https://github.com/Netflix/eureka/wiki/Eureka-REST-operations
 """
@@ -24,7 +27,7 @@ from waypost.errors import Invalid
 from waypost.model import Record
 
 LEASE_S: Final = 7 * 24 * 3600
-"""Lease of a copy. It is long enough for copies to survive an extended outage of the sync."""
+"""The lease duration of a synced instance. It is long enough to survive an outage of the sync."""
 _NOT_IN_XML_NAME: Final = re.compile(r"^(?=[0-9.-])|[^A-Za-z0-9_.-]")
 """Characters to replace in metadata keys, which become element names in Eureka's XML format."""
 
@@ -79,7 +82,8 @@ class EurekaBackend(HttpBackend):
         return _entry_of(_fields_of(copy))
 
     async def put(self, copy: BackendEntry) -> None:
-        # Eureka keeps the registration with the later timestamp.
+        # Set a current timestamp, because Eureka ignores a registration that is older than the one
+        # it already has.
         fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
         await self.request("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
 
@@ -102,7 +106,9 @@ def _fields_of(copy: BackendEntry) -> bodies.Fields:
     instance = replace(copy.instance, meta=flat_meta(copy.instance))
     record = Record(instance, copy.health, 0, "", False, "", 0)
     status = bodies.status_of(record, is_resolvable=copy.is_pickable)
-    if status == "OUT_OF_SERVICE":  # Registering cannot change the status from UP to this, or back.
+    # Use DOWN instead, because a registration request cannot switch an existing Eureka instance
+    # between UP and OUT_OF_SERVICE.
+    if status == "OUT_OF_SERVICE":
         status = "DOWN"
     info = bodies.info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)
     metadata = {_NOT_IN_XML_NAME.sub("_", key): text for key, text in sorted(info.metadata.items())}

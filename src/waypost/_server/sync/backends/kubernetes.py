@@ -1,7 +1,8 @@
-"""The Kubernetes backend, which syncs the EndpointSlices of one namespace using lightkube.
+"""Sync instances to and from the EndpointSlices of one Kubernetes namespace, using lightkube.
 
-Each copy is a separate slice, with its metadata in an annotation. Pods reach the copy through the
-Service of the same name, which the sync never creates or modifies.
+Each synced instance is written as a separate EndpointSlice, with its metadata in an annotation.
+Pods reach the instance through the Service with the same service name. The sync never creates or
+modifies that Service.
 
 Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 """
@@ -143,7 +144,8 @@ class KubernetesBackend(SingleWrites):
         )
         return EndpointSlice(
             metadata=ObjectMeta(
-                # The address type of a slice is immutable, so the name includes it.
+                # Kubernetes does not allow changing the address type of an EndpointSlice. Include
+                # the IP version in the name, so that a change of version creates a new slice.
                 name=f"{instance.service}-v{address.version}-{digest(instance.id)}",
                 labels={_SERVICE: instance.service, _MANAGER: MARK},
                 annotations={MARK: msgspec.json.encode(meta).decode()},
@@ -181,7 +183,11 @@ def _refusals(accept: int = 0) -> Generator[None]:
 
 
 def _merged(slices: Iterable[list[BackendEntry]]) -> list[BackendEntry]:
-    """Flatten the slices with ready entries last, so that they override any duplicates."""
+    """Flatten the entries of several EndpointSlices into one list, with ready entries last.
+
+    If an endpoint appears in several slices, the caller keeps the last entry, so a ready entry
+    takes precedence.
+    """
     return sorted((entry for each in slices for entry in each), key=lambda entry: entry.is_pickable)
 
 

@@ -1,7 +1,10 @@
-"""The Nacos backend, which polls one namespace and translates names like the Nacos API does.
+"""Sync instances to and from one Nacos namespace.
 
-Copies are ephemeral, because a service cannot mix ephemeral and persistent instances. They are
-renewed by registering them again, since a heartbeat would mark them as healthy.
+The backend polls the server, and converts names with the same code as Waypost's Nacos API.
+
+Synced instances are registered as ephemeral, because a Nacos service cannot mix ephemeral and
+persistent instances. The backend renews them by registering them again, because a heartbeat would
+also mark unhealthy instances as healthy.
 
 Sources: https://nacos.io/en/docs/v1/open-api/ and the v3 admin API, which is needed because Nacos
 3.2 removed the v1 API.
@@ -36,7 +39,7 @@ from waypost.errors import Invalid, Rejected, Unauthenticated
 from waypost.model import NACOS_NAME_KEY, Record, dotted_name
 
 RENEW_S: Final = 30.0
-"""How often copies are renewed.
+"""How often synced instances are registered again to keep them from expiring.
 
 Nacos drops a client after three idle minutes, regardless of the configured timeouts.
 """
@@ -133,7 +136,8 @@ class NacosBackend(HttpBackend):
                 with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
-        # Always query known services, because paging through a changing list can skip a name.
+        # Also query every service from the previous poll. If the service list changes while it is
+        # being paginated, a name can be skipped, and its instances would appear to be gone.
         known: dict[NacosName, list[BackendEntry]] = {}
         owners: dict[str, NacosName] = {}
         for service, each in self.services.items():
@@ -146,12 +150,15 @@ class NacosBackend(HttpBackend):
             for name in await self._names(group):
                 with self.reading(name):
                     names.add(read_name(self._namespace, group, name))
-        # If names differ only in case, just one of them maps to the plain service name.
+        # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
+        # only in case, one gets the plain Waypost name and the others get a hashed name.
         for found in sorted(names, key=lambda each: each.name, reverse=True):
             owners.setdefault(found.plain, found)
         self._owners = owners
         await for_each(names, read_service)
-        # If instances share an address, the last one wins. Prefer originals, then healthy ones.
+        # Entries are keyed by address, and ``show_all`` keeps the last entry for each key. Sort so
+        # that instances registered directly in Nacos take precedence, followed by healthy
+        # instances.
         self.show_all(sorted(entries, key=lambda e: (not e.source, e.is_pickable, e.instance.id)))
         recent_s = time.monotonic() - RENEW_S
         self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
@@ -184,7 +191,9 @@ class NacosBackend(HttpBackend):
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)
         if NACOS_NAME_KEY not in copy.instance.meta:
-            if self._namespace == PUBLIC:  # Here "user.rpc" is a plain name without a namespace.
+            # In the public namespace, treat a dotted name such as "user.rpc" as one service name
+            # instead of a namespace and a name.
+            if self._namespace == PUBLIC:
                 name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
             name = self._owners.get(copy.instance.service, name)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
@@ -199,9 +208,9 @@ class NacosBackend(HttpBackend):
         return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        # Omit draining instances, because Nacos would hide a disabled copy from the sync and may
-        # return an unhealthy one to consumers if there is no other. Dubbo always calls unhealthy
-        # instances, so omit those too.
+        # Do not write draining instances. If one were marked as disabled, Nacos would hide it from
+        # the sync. If it were marked as unhealthy, Nacos could still return it to consumers. Do not
+        # write unhealthy Dubbo instances either, because Dubbo clients ignore the health flag.
         is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
         if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
             return None
@@ -215,7 +224,9 @@ class NacosBackend(HttpBackend):
             return await super().write(steps)
 
     async def _renew(self, entry: BackendEntry) -> None:
-        async with self._writing:  # The entry may predate a recent write.
+        # Skip instances that were written recently. ``entry`` may be older than that write, and
+        # registering it again would revert the change.
+        async with self._writing:
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
 
@@ -238,7 +249,11 @@ class NacosBackend(HttpBackend):
             await self.request("DELETE", f"{self._api}/instance", params=_place(name, host))
 
     async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
-        """Fetch the hosts at an address, which a provider may have taken since the last poll."""
+        """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
+
+        A provider may have registered that address since the last poll, and the sync must not
+        overwrite its registration.
+        """
         return [
             each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
         ]

@@ -1,7 +1,10 @@
-"""The Waypost backend, which watches all services and writes in batches over the native protocol.
+"""Sync instances to and from Waypost, using the native protocol.
 
-The watch only returns the registry's own instances, not those of other sites. Copies have no lease
-and no health checks, so they outlive the sync and the registry never connects to them.
+The backend watches all services and writes in batches. The watch only returns the registry's own
+instances, not those of other sites.
+
+Synced instances have no lease, so they remain registered if the sync stops. They also have no
+health checks, so the registry never connects to them.
 """
 
 import asyncio
@@ -35,7 +38,7 @@ from waypost.model import InstanceId, Record, ServiceName, is_pickable, validate
 CONNECT_S: Final = 3.0
 """Connection timeout. It is short so that the sync quickly moves on to the next node."""
 CONFIRM_S: Final = 2.0
-"""Interval between linearizable reads, which detect a partitioned node soon and at little cost."""
+"""The interval between linearizable reads, which are a cheap way to detect a partitioned node."""
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
 
 
@@ -60,8 +63,9 @@ class WaypostBackend(Backend):
         try:
             await self._confirm_freshness()
             if not self.is_named:
-                # All nodes report the same cluster id. An in-memory registry gets a new id on each
-                # start, so its id is not used.
+                # Name the registry after its cluster id, which is the same on all nodes. An
+                # in-memory registry gets a new id on each start, so it keeps the name derived from
+                # its URL.
                 status = wire.decode_status(await connection.request(wire.STATUS))
                 self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
                 self.is_named = True
@@ -82,7 +86,11 @@ class WaypostBackend(Backend):
             connection.abort("The sync closed the connection.")
 
     async def _confirm_freshness(self) -> None:
-        """Raise an error if the node has no quorum, because its stale state would undo changes."""
+        """Raise an error if the connected node has no quorum.
+
+        The node's data may then be stale, and syncing from it could revert newer changes in the
+        target registry.
+        """
         request = wire.encode(wire.Resolve(MARK, consistency="linearizable"))
         with suppress(Denied):
             async with asyncio.timeout(TIMEOUT_S):
@@ -126,11 +134,11 @@ class WaypostBackend(Backend):
                 del self._records[name]
 
     def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
-        """Return the entries for these ids, plus all suspect instances of the service.
+        """Return the entries for the given ids and for the service's suspect instances.
 
-        Other registries have no suspect state. As in ``model.resolvable``, a suspect counts as
-        critical unless no other instance is usable, so its health can change whenever another
-        instance does.
+        Other registries have no suspect state. As in ``model.resolvable``, a suspect instance is
+        reported as critical unless the service has no other usable instance. A change to any
+        instance can therefore change the reported health of the suspect instances.
         """
         everyone = self._records[name]
         records = [everyone[each] for each in ids if each in everyone]
@@ -164,7 +172,8 @@ class WaypostBackend(Backend):
                 raise Invalid("The instance exceeds the maximum request size.")
             async with asyncio.timeout(TIMEOUT_S):
                 response = await self._connection.request(wire.WRITE, body) if steps else None
-        except (Denied, Invalid, Rejected) as error:  # Bisect the batch to find the bad steps.
+        # The whole batch was rejected. Split it in half and retry, to isolate the invalid changes.
+        except (Denied, Invalid, Rejected) as error:
             if len(steps) == 1:
                 return [error.message]
             half = len(steps) // 2
@@ -183,10 +192,13 @@ def _commands(step: SyncStep) -> list[ClientCommand]:
         return [Deregister(instance.service, instance.id)]
     why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
     register = Register(instance, "", health, why)
-    # An MCP server or agent is checked by its original registry, so disable the default check.
+    # Waypost adds a default health check to MCP servers and A2A agents. Disable that check, because
+    # the source registry already provides the health status.
     is_described = "mcp-0" in instance.meta or "a2a-0" in instance.meta
     commands: list[ClientCommand] = [RegisterChecked(register, ()) if is_described else register]
-    if step.action == "update":  # Registering again does not end a drain.
+    # Set the health explicitly, because registering an instance again does not clear its draining
+    # status.
+    if step.action == "update":
         commands.append(SetHealth(instance.service, instance.id, health, why))
     return commands
 

@@ -1,11 +1,11 @@
-"""The ZooKeeper backend, which uses kazoo and the layout of Curator, Spring Cloud or Dubbo.
+"""Sync instances to and from ZooKeeper, in the layout of Curator, Spring Cloud or Dubbo.
 
     curator, spring   /services/SERVICE/ID              JSON (the payload field differs)
     dubbo             /dubbo/INTERFACE/providers/URL    no data
 
-Clients of these frameworks call every listed address, so only healthy instances are written. A
-Dubbo interface is named as Dubbo would name it in Nacos, so consumers can find it through the Nacos
-API.
+Clients of these frameworks send requests to every listed address, so only healthy instances are
+written. A Dubbo interface gets the service name that Dubbo would use in Nacos, so that consumers
+can find it through the Nacos API.
 
 Sources: Curator's ``JsonInstanceSerializer``, and Dubbo's ``ZookeeperRegistry`` and
 ``NacosServiceName``.
@@ -40,7 +40,8 @@ from waypost.model import NO_PORT, Instance, dotted_name
 
 kazoo = import_module("kazoo.client")  # kazoo has no type annotations.
 errors = import_module("kazoo.exceptions")
-logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # kazoo logs every connection attempt.
+# Silence kazoo, which would otherwise log every connection attempt.
+logging.getLogger("kazoo").setLevel(logging.CRITICAL)
 
 CONNECT_S: Final = 5.0
 """Connection timeout. It is shorter than kazoo's default of 15 s, so outages are reported sooner.
@@ -67,7 +68,10 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
     enabled: bool = True
     payload: dict[str, Any] | list[Any] | str | float | bool | None = None
     waypost: dict[str, str] = {}
-    """The metadata of a copy. Curator ignores unknown fields but rejects an unknown payload class.
+    """The metadata of a synced instance.
+
+    It is stored outside ``payload``, because Curator ignores unknown fields but rejects a payload
+    of an unknown class.
     """
 
 
@@ -119,7 +123,8 @@ class ZookeeperBackend(SingleWrites):
     async def _read(self, path: str) -> None:
         try:
             await self._read_node(path)
-        except Rejected as error:  # A znode's ACL does not affect other znodes.
+        # ZooKeeper ACLs apply per znode, so skip this znode and keep reading the others.
+        except Rejected as error:
             if path == self._root:
                 raise
             self._take(path, None)
@@ -142,7 +147,9 @@ class ZookeeperBackend(SingleWrites):
         if depth == 2:
             for child in (*(children - before), *(before - children)):
                 self._take(child, b"" if child in children else None)
-        else:  # A deleted child is handled by its own watch.
+        # Read only the new children. Each existing child has its own watch, which fires if the
+        # child is deleted.
+        else:
             await for_each(children - self._entries.keys() - self._children.keys(), self._read)
 
     async def _list(self, path: str) -> list[str]:
@@ -255,7 +262,8 @@ def _from_dubbo(path: str) -> BackendEntry:
     if found is None:
         raise Invalid("The znode name is not a URL.")
     protocol, address, location, query = found.groups()
-    # Dubbo encodes the whole URL, but not the individual parameters.
+    # Do not URL-decode the parameters. Dubbo encodes the URL as a whole, and it was already decoded
+    # above.
     meta = {key: value for key, _, value in (p.partition("=") for p in query.split("&")) if key}
     service = meta.pop(_SERVICE_KEY, "")
     if not service:
@@ -272,7 +280,8 @@ def _from_dubbo(path: str) -> BackendEntry:
 def _to_dubbo(instance: Instance) -> list[str]:
     name = name_of(instance)
     if name is not None and name.name.startswith("providers:"):
-        # Use only Dubbo's own parameters. The weight that Nacos adds has a different scale.
+        # The instance is a Dubbo provider, so write only its original parameters. In particular,
+        # omit the Nacos weight, which uses a different scale than Dubbo's weight.
         interface = name.name.split(":")[1]
         meta = {key: value for key, value in instance.meta.items() if key not in NAME_KEYS}
     else:
