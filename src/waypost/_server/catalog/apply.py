@@ -1,8 +1,9 @@
 """Apply log entries to the catalog.
 
-``apply_entry`` is the only mutator, and it is total: every command that decodes has an outcome,
-which may be a refusal. Entries are applied in index order, and an entry's index becomes the
-revision of everything it changes. Time is the highest stamp applied so far; no clock is read.
+``apply_entry`` is the only function that modifies the catalog. Every command that can be decoded
+produces an outcome, which may be a refusal. Entries are applied in index order, and an entry's
+index becomes the revision of everything that it changes. The current time is the highest entry
+timestamp applied so far, so the system clock is never read.
 """
 
 from collections.abc import Callable
@@ -78,7 +79,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
-    run_part = MethodType(_run_part, catalog)  # Faster to call than a functools.partial.
+    # Bind the catalog with MethodType, which is faster to call than functools.partial.
+    run_part = MethodType(_run_part, catalog)
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if entry.changes:
         catalog.history.add(entry, applied.changed)
@@ -109,7 +111,10 @@ def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
 def _run_for(
     catalog: Catalog, acts_for: ActFor, commands: list[Command], protocol: str
 ) -> list[Outcome]:
-    """Apply a write on behalf of an identity, unless the identity has changed in the meantime."""
+    """Apply a write on behalf of an identity.
+
+    The commands are refused if the identity was changed or revoked after the write was authorized.
+    """
     refused, name = catalog.identities.change_of(acts_for), acts_for.name
     catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
     outcomes: list[Outcome] | None = None

@@ -1,9 +1,9 @@
 """Apply health check commands, and combine check results with declared health.
 
-The health in a record is the worst of the declared health and the check results. The check table
-therefore stores the declared health separately, for exactly those instances that have a check of
-their own or on their node. Other instances are not in that table, so a registry without checks pays
-only for an emptiness test.
+The *declared* health of an instance is the status set by its provider or by an operator. The health
+in its record is the worst of the declared health and the check results. The check table therefore
+stores the declared health separately, but only for instances that have a check or whose node has a
+check. In a registry without checks the table is empty, so it adds almost no overhead.
 
 If a check command changes the health of an instance, the record is rewritten and its watchers are
 notified. If only the check output changes, the check revision advances, but the instance is
@@ -161,7 +161,10 @@ def node_changed(catalog: Catalog, node: NodeName) -> None:
 
 
 def instance_moved(catalog: Catalog, instance: Instance, left: NodeName) -> None:
-    """Update the index after an instance moved from the node ``left``. "" means no node."""
+    """Update the node index after an instance moved to another node.
+
+    ``left`` is the previous node, or "" if the instance had none.
+    """
     catalog.nodes.moved((instance.service, instance.id), left, instance.node)
     if left:
         end_without_checks(catalog, left)
@@ -217,7 +220,7 @@ def _states(catalog: Catalog, node: NodeName, record: Record | None) -> States:
 def _set_state(
     catalog: Catalog, node: NodeName, record: Record | None, states: States, state: CheckState
 ) -> None:
-    """Add a check to its owner's checks, replacing any check with the same id."""
+    """Add a check to its instance or node, replacing any check with the same id."""
     now = {each.check.id: each for each in states}
     now[state.check.id] = replace(state, revision=catalog.revision)
     _set_states(catalog, node, record, tuple(now[check_id] for check_id in sorted(now)))
@@ -233,7 +236,9 @@ def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states:
 
 def _update_record(catalog: Catalog, record: Record, health: Health, why: str) -> None:
     """Rewrite a record if its effective health or reason has changed."""
-    if record.suspect and not why:  # With no other reason, explain why it is suspect.
+    # A suspect instance must always have a reason. Keep the existing reason if the health is
+    # unchanged, and otherwise report the lost connection.
+    if record.suspect and not why:
         why = record.why if health == record.health else WHY_CONNECTION_LOST
     if health == record.health and why == record.why:
         return

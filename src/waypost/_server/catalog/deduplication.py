@@ -30,11 +30,17 @@ from waypost.errors import TooOld
 from waypost.model import Revision
 
 CLIENTS_MAX: Final = 65_536
-"""The maximum number of client windows. It bounds memory use and the size of snapshots."""
+"""The maximum number of clients whose recent writes are tracked.
+
+This bounds memory use and the size of snapshots.
+"""
 BULK_MAX: Final = 1 << 20
 """The maximum total number of saved outcomes of multi-command writes, which bounds their memory."""
 _BULK_WRITE: Final = 8
-"""The overhead of one multi-command write, counted in outcomes against ``BULK_MAX``."""
+"""The fixed cost of one multi-command write, which is added to its number of outcomes.
+
+The total cost of all saved writes is limited by ``BULK_MAX``.
+"""
 _FORGOTTEN_SHARE: Final = 64
 """When a table is full, the oldest 1/64 of its entries are evicted together.
 
@@ -56,7 +62,10 @@ Run = Callable[[Part, str], list[Outcome]]
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
 PackedOutcomes = tuple[int, bytes]
-"""The count and encoded form of a write's outcomes. Objects would take eight times the memory."""
+"""The number of outcomes of a write, and those outcomes encoded as MessagePack.
+
+Decoded outcomes would take eight times as much memory.
+"""
 
 
 class Origins:
@@ -67,14 +76,15 @@ class Origins:
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
         self.is_read = False
-        """True while a snapshot is reading the windows, which must then be copied on write."""
+        """True while a snapshot is in progress. Write histories must then be copied on write."""
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
         self._bulk: dict[tuple[str, int], PackedOutcomes] = {}
-        """The outcomes of multi-command writes, in log order.
+        """The outcomes of multi-command writes by (client, sequence number), in log order.
 
-        Entries are evicted independently of the windows, so an entry may outlive its window.
+        They are evicted independently of ``_windows``, so an entry may remain after its client has
+        been evicted.
         """
         self._bulk_count = 0
 
@@ -82,7 +92,7 @@ class Origins:
         return len(self._windows)
 
     def windows(self) -> Iterator[tuple[str, Window]]:
-        """Iterate over a copy of the current (client, window) pairs."""
+        """Iterate over a copy of the table, yielding each client id and its recent writes."""
         return zip(list(self._windows), list(self._windows.values()), strict=True)
 
     def bulk(self) -> Iterator[tuple[tuple[str, int], PackedOutcomes]]:
@@ -124,7 +134,7 @@ class Origins:
         return outcomes, repeated
 
     def restore_window(self, client: str, fields: list[int | Refused | bytes | None]) -> None:
-        """Restore a client's window from a snapshot."""
+        """Restore a client's recent writes from a snapshot."""
         self._windows[client] = deque(fields, _FULL)
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
@@ -170,7 +180,9 @@ class Origins:
 
     def _keep_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         bulk = self._bulk
-        if (client, seq) in bulk:  # Left over from a window that was evicted.
+        # The client was evicted and has now sent this sequence number again, so discard the old
+        # outcomes.
+        if (client, seq) in bulk:
             self._bulk_count -= bulk.pop((client, seq))[0] + _BULK_WRITE
         bulk[client, seq] = len(outcomes), _encode(outcomes)
         self._bulk_count += len(outcomes) + _BULK_WRITE

@@ -40,7 +40,7 @@ class Miss(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     kind: MissKind
     found: str = ""
-    """The actual revision or lock holder. For the kind "full", the refusal message."""
+    """The key's actual revision or lock holder, or the error message if ``kind`` is "full"."""
 
 
 class Draft:

@@ -21,9 +21,15 @@ import msgspec
 EVICTIONS_MIN = 5
 """The minimum bucket capacity, so that evictions in small services are never delayed."""
 EVICTIONS_PERCENT = 30
-"""The bucket capacity as a percentage of the service. A network failure cannot evict most of it."""
+"""The bucket capacity as a percentage of the service's instances.
+
+It is well below half, so that a brief network failure cannot evict most of a service.
+"""
 WINDOW_MS = 30_000
-"""The refill time of an empty bucket. At this rate, a dead service is gone within two minutes."""
+"""The time that an empty token bucket takes to refill.
+
+At this rate, all instances of a dead service are evicted within two minutes.
+"""
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -51,8 +57,8 @@ def take_budget(
     level = capacity * WINDOW_MS
     if bucket is not None:
         assert now_ms >= bucket.at_ms
-        # Keep the rate of a shrinking service, or its remaining instances would be evicted more and
-        # more slowly.
+        # Refill at the rate for the service's earlier, larger size. Otherwise, each eviction would
+        # shrink the service and slow down the remaining evictions.
         draining = max(capacity, bucket.capacity)
         refilled = bucket.level + draining * (now_ms - bucket.at_ms)
         if refilled < draining * WINDOW_MS:

@@ -33,9 +33,16 @@ from waypost.model import Change, ChangeKind, Revision, ServiceName
 CHANGES_MAX: Final = 100_000
 """The number of changes to retain. A watch that misses more than this receives a snapshot."""
 BYTES_MAX: Final = 48 << 20
-"""The maximum uncompressed size of the history. It matters only if the instances are large."""
+"""The maximum uncompressed size of the history.
+
+This limit is reached before ``CHANGES_MAX`` only if the instance records are large.
+"""
 _BLOCKS: Final = 500
-"""A block is closed when it reaches 1/500 of either limit. Small blocks are quick to decompress."""
+"""The approximate number of compressed blocks in a full history.
+
+A block is closed at this fraction of ``CHANGES_MAX`` or ``BYTES_MAX``, so that it stays small and
+quick to decompress.
+"""
 _ARRAY_32: Final = 0xDD
 _LIST_HEAD: Final = struct.Struct(">BI")
 """The header of a MessagePack array with a 32-bit length."""
@@ -61,7 +68,7 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
     wall_ms: int = 0
     """The leader's wall clock as Unix time, or 0 if the entry does not record it."""
     changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
-    """The changes in order. Each row is the record after the change, including the reason."""
+    """The changes in order. Each includes the instance's encoded record after the change."""
 
     def services(self) -> dict[ServiceName, None]:
         return {service: None for service, *_ in self.changes}
@@ -86,7 +93,10 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size: int
     """The uncompressed size in bytes."""
     services: bytes
-    """The CRC-32 of each service name. A false match only causes a needless decompression."""
+    """The CRC-32 checksums of the service names in this block.
+
+    A collision is harmless, because it only causes the block to be decompressed unnecessarily.
+    """
     entries: bytes
     """A list of ``EntryChanges``, compressed with Zstandard."""
 
@@ -107,7 +117,7 @@ class History:
         self.floor_ms = 0
         """The cluster time of the newest change that was dropped."""
         self.revision: Revision = 0
-        """The revision after which no instance has changed."""
+        """The revision of the most recent change to any instance."""
         self.blocks: deque[Block] = deque()
         self.latest: list[EntryChanges] = []
         """The entries that have not been compressed into a block yet."""
@@ -146,7 +156,8 @@ class History:
             self._latest_count,
             len(self._latest_packed),
             _checksums(self._latest_services),
-            # Copy the result, because the compressor's buffer is allocated for the worst case.
+            # Copy the result to free unused memory, because the compressor allocates its output
+            # buffer for the worst case.
             bytes(memoryview(self._compress(self._latest_packed))),
         )
         self.latest, self._latest_services = [], {}
@@ -192,9 +203,10 @@ class History:
     def containing(
         self, parts: Collection[bytes], after: Revision
     ) -> Iterator[tuple[int, Change] | None]:
-        """Yield ``(wall_ms, change)`` for each change whose row contains any of ``parts``.
+        """Yield ``(wall_ms, change)`` for each change whose encoded record matches a search.
 
-        None is yielded after each block, so that the caller can pause even if nothing matches.
+        ``parts`` contains the byte strings to search for. None is yielded after each block, so that
+        the caller can pause even if nothing matches.
         """
 
         def has_part(packed: bytes) -> bool:
@@ -214,7 +226,10 @@ class History:
         yield from found_in(latest)
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        """Iterate over the changes since a cluster time, or return None if some may be dropped."""
+        """Return an iterator over the changes at or after a cluster time.
+
+        Return None if some of those changes may already have been dropped from the history.
+        """
         if self.floor and at_ms <= self.floor_ms:
             return None
         before = max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
@@ -222,9 +237,10 @@ class History:
         return (change for entry in later for change in entry.unpacked())
 
     def backwards(self, service: ServiceName, before: Revision) -> Iterator[EntryChanges]:
-        """Yield the entries before a revision, newest first. The history may change meanwhile.
+        """Yield the entries before a revision, newest first.
 
-        If ``service`` is not empty, the changes of other services may be omitted.
+        The history may be modified during the iteration. If ``service`` is not empty, the changes
+        of other services may be omitted.
         """
         blocks, checksum = list(self.blocks), _checksums([service]) if service else b""
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
@@ -247,7 +263,9 @@ def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryC
     yield from latest
 
 
-@lru_cache(8)  # The watches of a failed node reconnect together and need the same blocks.
+# Cache recent blocks. When a node fails, its watch clients all reconnect at the same time and read
+# the same blocks.
+@lru_cache(8)
 def _decompress(entries: bytes) -> list[EntryChanges]:
     return _decode_entries(zstandard.decompress(entries))
 

@@ -89,7 +89,9 @@ def _register_again(
     given, held = command.instance, before.instance
     session_id, session = command.session, None
     is_same_session = session_id == before.session
-    if session_id and not is_same_session:  # The record's own session is always open.
+    # Look up the session only if it has changed, because the session in an existing record is
+    # always open.
+    if session_id and not is_same_session:
         session = catalog.sessions.find(session_id)
         if session is None:
             return unknown_session(session_id)
@@ -104,7 +106,9 @@ def _register_again(
             return _invalid_incarnation(incarnation)
         catalog.serial = incarnation
     given = replace(given, incarnation=incarnation)
-    if len(held.meta) > 1 and given.meta == held.meta:  # Preserve the stored key order.
+    # The metadata is equal, but its keys may be in a different order. Reuse the stored dict, so
+    # that the encoded record does not change.
+    if len(held.meta) > 1 and given.meta == held.meta:
         given = replace(given, meta=held.meta)
     is_unchanged = given == held
     if is_unchanged:

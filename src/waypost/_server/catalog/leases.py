@@ -75,7 +75,8 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
 def expire(catalog: Catalog, command: Expire) -> Outcome:
     """End an expired session, and return the number of instances evicted.
 
-    Instances over the eviction rate limit stay registered as orphans.
+    Instances that exceed the eviction rate limit stay registered without a session, and a later
+    ``Sweep`` command evicts them.
     """
     session = _attached(catalog, command)
     if session is None:
@@ -87,7 +88,8 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
     evicted = 0
     for name, records in by_service.items():
         service = catalog.services.by_name[name]
-        # Existing orphans have priority, and the next Sweep evicts them first.
+        # If the service already has instances waiting for eviction (orphans), leave the eviction
+        # budget to the next Sweep command, which removes the oldest first.
         granted = 0
         if not service.orphans:
             granted = catalog.services.take_evictions(service, len(records), catalog.now_ms)
@@ -102,7 +104,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
 
 
 def sweep(catalog: Catalog, _: Sweep) -> Outcome:
-    """Evict as many orphans as the rate limit allows, and return their number."""
+    """Evict instances whose session has expired, up to the rate limit, and return the count."""
     services = catalog.services
     evicted = 0
     for name in sorted(services.orphaned):

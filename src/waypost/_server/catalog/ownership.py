@@ -81,7 +81,8 @@ def run_as_owner(
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
         for (thing, share), was in zip(claims.items(), before, strict=True):
-            # A failed condition leaves a key unchanged without causing a refusal.
+            # A conditional key write that fails is not reported as a refusal. Update the owner of a
+            # key only if the key actually changed.
             if thing[0] != KEY or _find(catalog, thing) is not was:
                 owners.put(thing, share)
     return outcome
@@ -134,9 +135,10 @@ def _claim_of_instance(
 def _claim_of_check(
     catalog: Catalog, name: str, command: PutCheck | DropCheck
 ) -> dict[Thing, Share]:
-    """Charge a check to the owner of its instance.
+    """Return the quota usage of an instance after one of its checks is added or removed.
 
-    An identity that may only operate the service never becomes the owner.
+    The usage is charged to the instance's owner. If there is no owner, it is charged to the writing
+    identity, but only if that identity may register the service.
     """
     key = command.service, command.id
     record = (catalog.service(command.service) or {}).get(command.id)
@@ -154,7 +156,7 @@ def _claim_of_check(
 
 
 def _without_takeovers(catalog: Catalog, claims: dict[Thing, Share]) -> dict[Thing, Share]:
-    """Adjust an admin's claims so that existing resources keep their owner.
+    """Adjust the quota charges of an admin's write so that existing resources keep their owner.
 
     Otherwise, revoking an admin would also remove every instance that the admin had edited.
     """

@@ -74,8 +74,8 @@ def session_of(identity: str, session: str) -> str:
 def lock_session_id_of(identity: str, random: bytes) -> str:
     """Build a lock session id from 10 random bytes, formatted as the UUID that clients expect.
 
-    The last group is a hash that binds the id to the identity. The id can therefore be public, and
-    still only this identity can use it.
+    The last group of the UUID is a hash that binds the id to the identity. Other identities
+    therefore cannot use the lock session, even if they know its id.
     """
     assert len(random) == 10
     digits = random.hex()
@@ -165,18 +165,25 @@ def _aliases(instance: Instance) -> list[str]:
         return []
     texts = [instance.meta.get(key, "") for key in _ALIASES]
     names = [name.strip().lower() for text in texts for name in text.split(",")]
-    if text := text_of(instance, "mcp"):  # Using a server's name attracts its calls.
-        with suppress(Invalid):  # The API also ignores an invalid description.
+    # Clients look up an MCP server by the name in its description, so that name needs a grant like
+    # any other alias.
+    if text := text_of(instance, "mcp"):
+        # An invalid description is never served to clients, so it adds no alias.
+        with suppress(Invalid):
             name = read_description("mcp", text).name.lower()
-            # The service team-a/clock may use the name com.example.team-a/clock without another
-            # grant.
+            # No extra grant is needed if the MCP name is just the service name with a domain
+            # prefix, such as com.example.team-a/clock for the service team-a/clock.
             if not ("/" in instance.service and name.split(".", 2)[2:] == [instance.service]):
                 names.append(validate_service(name.partition("/")[2]))
     return list(filter(None, names))
 
 
 def _may_use_session(identity: Identity, session: str) -> bool:
-    """Return True if the identity owns the session, or may register the instance that it leases."""
+    """Return True if the identity may use the session.
+
+    The identity must own the session. If the session is the lease of a single instance, permission
+    to register that instance's service is enough.
+    """
     if session.startswith(_LEASE):
         return covers(identity.grants.register, _leased(session))
     if session.startswith(_LOCK_SESSION):
@@ -282,11 +289,11 @@ def _always(_: Grants, __: ServiceName) -> bool:
 
 
 REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
-    # The commands in these requests are authorized individually.
+    # These requests are always allowed, because each command in them is authorized separately.
     wire.WRITE: _always,
     wire.ATTACH: _always,
     wire.DETACH: _always,
-    # These requests concern only the connection and its open watches.
+    # These requests need no grant, because they only concern the connection and its open watches.
     wire.HELLO: _always,
     wire.UNWATCH: _always,
     wire.SEEN: _always,
@@ -300,7 +307,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.INSPECT: _always,
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
-    # Check targets and output may contain passwords.
+    # Reading checks requires write access, because check targets and output may contain passwords.
     wire.CHECKS: _may_change,
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,

@@ -23,7 +23,8 @@ unpack: Final = msgspec.msgpack.Decoder(Record).decode
 
 def has_address_of(row: Row, instance: Instance) -> bool:
     """Return True if a row has the instance's service, id, host and port, without decoding it."""
-    # These fields follow two array headers in a row, but only one header in ``fields``.
+    # A row starts with two one-byte array headers (for the record and its instance), and ``fields``
+    # starts with one. Skip the headers and compare the rest.
     fields = pack((instance.service, instance.id, instance.host, instance.port))
     return row.startswith(fields[1:], 2)
 

@@ -92,16 +92,22 @@ CHUNK_BYTES: Final = 128 * 1024
 _ROWS_PER_FRAME: Final = 256
 """The maximum number of rows per frame. It keeps each frame quick to encode and decode."""
 _CHECKED_PER_FRAME: Final = 64
-"""The maximum number of check owners per frame.
+"""The maximum number of instances or nodes whose checks are written in one frame.
 
-A frame stays below ``FRAME_BYTES_MAX`` even if every owner has 64 checks of 12 KiB.
+A frame stays below ``FRAME_BYTES_MAX`` even if each of them has 64 checks of 12 KiB.
 """
 _OUTCOMES_PER_FRAME: Final = 4_096
-"""A frame is closed at this many outcomes, which is the size of the largest write."""
+"""The number of write outcomes after which a new frame is started.
+
+It equals the maximum number of commands in one write.
+"""
 _VALUE_BYTES_PER_FRAME: Final = 64 * 1024
-"""A frame is closed at this many value bytes, so that large values do not make it slow to write."""
+"""The total size of values after which a new frame is started, so each frame encodes quickly."""
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The largest valid frame. It exceeds 256 records of maximum size, so more indicates corruption."""
+"""The maximum size of a frame.
+
+Even 256 records of maximum size fit within this limit, so a larger frame indicates corruption.
+"""
 _HEADER_BYTES: Final = 8
 """The size of a frame header, which has a 4-byte length and a 4-byte checksum."""
 _Row = TypeVar("_Row")

@@ -49,7 +49,7 @@ class Applied(msgspec.Struct):
     rechecked: dict[ServiceName, None] = {}
     """The services whose checks or nodes changed. The key "" means that a node changed."""
     reattached: list[SessionId] = []
-    """The sessions that were attached to any node, or that ended."""
+    """The ids of the client sessions that this entry opened, reattached or ended."""
     superseded: list[tuple[Record, int]] = []
     """The previous record and new incarnation of each instance that another session took over."""
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
@@ -75,7 +75,10 @@ class Catalog:
     """
 
     spans_sites = False
-    """Whether a name can resolve to a service with a different name. See ``granted_as``."""
+    """True if a name can resolve to a differently named service in another site.
+
+    See ``granted_as``.
+    """
 
     def __init__(self, history: History | None = None) -> None:
         self.revision: Revision = 0
@@ -83,7 +86,10 @@ class Catalog:
         self.now_ms = 0
         """The cluster time, which is the highest timestamp of any applied entry."""
         self.serial = 0
-        """The highest incarnation or attachment assigned so far. It may exceed ``revision``."""
+        """The highest number assigned so far to an instance incarnation or a session attachment.
+
+        It may exceed ``revision``.
+        """
         self.services = ServiceTable()
         self.sessions = SessionTable()
         self.checks = CheckTable()
@@ -102,7 +108,7 @@ class Catalog:
         """The effects of the entry being applied, or of the last entry if none is in progress."""
 
     def next_serial(self) -> int:
-        """Allocate the next incarnation or attachment number."""
+        """Allocate a unique number for a new instance incarnation or session attachment."""
         self.serial = serial = max(self.serial + 1, self.revision)
         return serial
 
@@ -116,15 +122,18 @@ class Catalog:
         return "mixed" if self.trust.is_secured else "open"
 
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
-        """Return True if the reader may see a service. An empty name means all services."""
+        """Return True if the service is visible to the client. An empty name means all services."""
         return True
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
-        """Return the services that grant access to a name. A resolve grant for any one suffices."""
+        """Return the service names to check when authorizing a lookup of ``name``.
+
+        The lookup is allowed if the client has a resolve grant for any of these services.
+        """
         return (name,)
 
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
-        """Return True if a service's check details are visible. An empty name means all."""
+        """Return True if the client may see a service's check details. "" means all services."""
         return True
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
@@ -175,7 +184,9 @@ class Catalog:
         if of_node is not None:
             return of_node
         for key in sorted(self.checks.owners(node, check_id)):
-            if key in self.nodes.with_id(node, key[1]):  # Skip an instance that is leaving.
+            # An instance that is being removed from the node may still be in the check index, so
+            # confirm it in the node index.
+            if key in self.nodes.with_id(node, key[1]):
                 return self.checks.find(key, "", check_id)
         return None
 
@@ -189,10 +200,10 @@ class Catalog:
     # Snapshots and transactions
 
     def capture(self) -> tuple[Capture[ServiceName, ServiceEntry], Capture[int, list[Session]]]:
-        """Start a point-in-time capture of the services and sessions.
+        """Start a point-in-time capture of the services and sessions for a snapshot.
 
-        Until ``release`` is called, the deduplication windows and key chunks are also copied on
-        write.
+        Until ``release`` is called, the deduplication table and the key-value table are also copied
+        on write.
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
         sessions = Capture(
@@ -213,7 +224,10 @@ class Catalog:
         self.origins.is_read = self.keys.is_read = bool(self.services.captures)
 
     def overlaid(self) -> "Catalog":
-        """Return an overlay for the dry run of a transaction. It has no keys or lock sessions."""
+        """Return a copy-on-write view of the catalog for the dry run of a transaction.
+
+        The view does not include keys or lock sessions.
+        """
         copy = Catalog(self.history)
         copy.revision, copy.now_ms, copy.serial = self.revision, self.now_ms, self.serial
         copy.services, copy.sessions = self.services.overlaid(), self.sessions

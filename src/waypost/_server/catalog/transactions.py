@@ -48,10 +48,10 @@ CatalogOperation = OnNode | OnService | OnCheck
 
 
 class TransactionEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transaction result other than a key: a node, an instance, or a check and its instance."""
+    """The result of a node, service or check operation in a transaction."""
 
     pairs_before: int
-    """The number of key results that precede this result."""
+    """The number of key-value results before this one, used to restore the operation order."""
     entry: NodeEntry | None = None
     record: Record | None = None
     check: CheckState | None = None
@@ -127,7 +127,11 @@ def _cannot_miss(catalog: Catalog, operation: Operation) -> bool:
 def _attempt(
     catalog: Catalog, operations: list[Operation], target: Catalog | None = None
 ) -> tuple[Draft, Transacted]:
-    """Stage the key operations, and run the others on ``target`` (by default, an overlay)."""
+    """Run a transaction's operations, and return the uncommitted key changes and the result.
+
+    Node, service and check operations run on ``target``. By default, they run on a copy-on-write
+    view, so the catalog is not modified.
+    """
     draft = Draft(catalog)
     if target is None:
         others = [each for each in operations if isinstance(each, CatalogOperation)]
@@ -186,7 +190,9 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
         return _missed(put_node(catalog, PutNode(given))) or catalog.nodes.entries[name]
     for key in catalog.nodes.on(name):
         deregister(catalog, Deregister(*key))
-    drop_node(catalog, DropNode(name))  # Refused harmlessly if the node had only instances.
+    # Ignore the outcome. The command is refused if the node had only instances and no entry or
+    # checks, in which case nothing is left to remove.
+    drop_node(catalog, DropNode(name))
     return None
 
 
@@ -231,7 +237,9 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
         owner = record.instance.service, record.instance.id, ""
     if before is not None and (before.service, before.id, before.node) != owner:
         _drop(catalog, before)
-    if before is not None and before.check.kind != "manual":  # Keep the existing probe definition.
+    # The registry runs this check itself, so keep its probe settings and update only the name and
+    # notes.
+    if before is not None and before.check.kind != "manual":
         given = msgspec.structs.replace(before.check, name=given.name, notes=given.notes)
     put = PutCheck(*owner, given, operation.status, operation.output)
     return _missed(put_check(catalog, put)) or catalog.check_on(node, given.id)

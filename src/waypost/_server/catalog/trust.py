@@ -27,7 +27,10 @@ from waypost._server.catalog.tables.trust import AdmittedNode, Invite
 from waypost.errors import Rejected
 
 INVITES_MAX: Final = 256
-"""The maximum number of unexpired invites. Each change copies all of them, so the limit is low."""
+"""The maximum number of unexpired invites.
+
+The limit is low because every change copies the whole invite table.
+"""
 
 
 def secure(catalog: Catalog, command: Secure) -> Outcome:

@@ -51,7 +51,8 @@ def message(field: int, encoded: bytes) -> bytes:
 def prefix(field: int, length: int) -> bytes:
     """Encode the key and length that precede the content of a bytes, string or message field."""
     key = field << 3 | _BYTES
-    if key < 0x80 and length < 0x80:  # This is the common case, and xDS hits it for every endpoint.
+    # Fast path for a one-byte key and length. The xDS API calls this for every endpoint.
+    if key < 0x80 and length < 0x80:
         return bytes((key, length))
     return varint(key) + varint(length)
 

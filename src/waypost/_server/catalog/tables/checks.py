@@ -59,7 +59,10 @@ class CheckTable:
         """For each service, the revision of the latest change to its checks or nodes."""
         self.count = 0
         self.changed: dict[InstanceKey | NodeName, None] | None = None
-        """The owners whose checks have changed. Assign a dict to enable this tracking."""
+        """The instances and nodes whose checks have changed, or None if tracking is disabled.
+
+        Assign an empty dict to enable tracking.
+        """
         self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
         """A derived index from (node, check id) to the instances that have such a check."""
         self._reported: dict[CheckKey, bool] = {}
@@ -76,7 +79,7 @@ class CheckTable:
         return self._reported
 
     def revision_of(self, service: ServiceName) -> Revision:
-        """Return when a service's checks or nodes last changed, or 0 if they never did."""
+        """Return the revision of the latest change to a service's checks or nodes, or 0 if none."""
         return self.revisions.get(service, 0)
 
     def own(self, key: InstanceKey) -> States:

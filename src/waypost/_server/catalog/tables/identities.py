@@ -68,7 +68,9 @@ class IdentityTable:
     def change_of(self, acts_for: ActFor) -> Refused | None:
         """Return a refusal if the write's identity has changed since it was authorized."""
         name = acts_for.name
-        if name == OPERATOR:  # The proposing node has already authenticated its operator.
+        # The local operator has no entry in this table. The node that proposed the write has
+        # already authenticated the operator.
+        if name == OPERATOR:
             return None
         identity = self.by_name.get(name)
         if identity is not None and identity.generation == acts_for.generation:

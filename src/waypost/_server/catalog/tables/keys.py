@@ -37,7 +37,10 @@ PAIR_BYTES: Final = 256
 GRAVES_MAX: Final = 4_096
 """The maximum number of tombstones. It bounds the scan that computes the revision of a prefix."""
 _FORGOTTEN_SHARE: Final = 64
-"""The oldest 1/64 of the tombstones are dropped together, which amortizes the cost of the scan."""
+"""When there are too many tombstones, the oldest 1/64 of them are dropped at the same time.
+
+Dropping them in batches amortizes the cost of finding the oldest entries.
+"""
 _CHUNK_MAX: Final = 1_024
 """A chunk is split when it exceeds this many pairs, so that inserts and copies stay cheap."""
 
@@ -81,7 +84,7 @@ class KeyTable:
         self.size = 0
         """The total size in bytes of all keys and values, plus the overhead per pair."""
         self.is_read = False
-        """True while a snapshot is reading the chunks, which must then be copied on write."""
+        """True while a snapshot is in progress. Chunks must then be copied before modification."""
         self._by_key: dict[str, Pair] = {}
         self._starts: list[str] = []
         self._chunks: list[list[Pair]] = []

@@ -11,7 +11,7 @@ from waypost.model import Revision
 ALIVE: Final = "serfHealth"
 """The liveness check that Consul gives every node. Waypost treats it as always passing."""
 _DELAYS_RETAINED_MIN: Final = 64
-"""The table size at which expired lock delays are first pruned. Smaller tables are not worth it."""
+"""The number of lock delays above which expired ones are pruned. Fewer use negligible memory."""
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -72,7 +72,9 @@ class LockSessionTable:
 
     def hold_back(self, key: str, until_ms: int, now_ms: int) -> None:
         """Prevent a key from being acquired until ``until_ms``."""
-        self._delays.pop(key, None)  # Snapshots omit expired delays, so ignore their position.
+        # Move the key to the end of the dict. Snapshots omit expired delays, so reusing an old
+        # position could give replicas different orders.
+        self._delays.pop(key, None)
         self._delays[key] = until_ms
         if len(self._delays) > self._delays_retained:
             self._delays = dict(self.delays(now_ms))

@@ -31,7 +31,9 @@ class OwnerTable:
 
     def __init__(self) -> None:
         self.owned: dict[Thing, Share] = {}
-        """The usage of each resource. Never mutate these values, as a snapshot may be reading them.
+        """The quota usage of each resource.
+
+        Do not mutate the values, because a snapshot may be reading them.
         """
         self.totals: dict[str, Share] = {}
         self._things: dict[str, dict[Thing, None]] = {}
@@ -63,7 +65,10 @@ class OwnerTable:
         return things
 
     def excess(self, claims: dict[Thing, Share], quota: Quota) -> Refused | None:
-        """Return a refusal if the claims, which all have the same owner, would exceed the quota."""
+        """Return a refusal if the usage in ``claims`` would exceed the owner's quota.
+
+        All entries in ``claims`` must have the same owner.
+        """
         more = Share(next(iter(claims.values())).owner)
         for thing, share in claims.items():
             more.add(share)

@@ -1,4 +1,8 @@
-"""The table of services, with their instance records and the orphans that await eviction."""
+"""Store the instance records of each service.
+
+An *orphan* is an instance whose session has expired, but whose eviction was delayed by the rate
+limit.
+"""
 
 from collections.abc import Iterator, Mapping, ValuesView
 from typing import Any
@@ -157,7 +161,7 @@ class ServiceTable:
         self.changed[service.name] = None
 
     def keep(self, service: ServiceEntry) -> None:
-        """Save a copy of a service for all active captures. Call this before modifying it."""
+        """Save a copy of a service for all snapshots in progress. Call this before modifying it."""
         for capture in self.captures:
             capture.keep(service.name)
 
@@ -176,7 +180,8 @@ class ServiceTable:
 def is_orphan(record: Record) -> bool:
     """Return True if the record's session has expired but its eviction was rate-limited.
 
-    Only an instance with a session can become suspect, so a suspect without a session has lost it.
+    Only an instance with a session can become suspect. A suspect instance without a session must
+    therefore have had a session that expired.
     """
     return record.suspect and not record.session
 

@@ -36,15 +36,18 @@ class Session(Struct, frozen=True, gc=False):
     id: SessionId
     node: str
     attachment: Attachment
-    """Identifies the current connection. Commands that name an older attachment are ignored."""
+    """A number that identifies the session's current connection.
+
+    Commands that refer to an earlier connection are ignored.
+    """
     ttl_ms: int
     grace_ms: int
     held: list[str]
-    """A flat list of the service and id of each instance that the session has registered.
+    """The instances registered with this session, as alternating service names and instance ids.
 
-    Instances that the session no longer holds stay listed until the list outgrows ``held_room`` and
-    is pruned, so readers must check each record. This makes removals free, and the typical session
-    with one instance needs 88 bytes instead of 290 for a dict.
+    An instance that leaves the session stays in the list until the list exceeds ``held_room`` and
+    is pruned, so readers must check each record. This makes removal free. A typical session with
+    one instance also needs only 88 bytes for the list, compared with 290 for a dict.
     """
     held_room: int
 
@@ -144,7 +147,7 @@ def held_by(session: Session, services: ServiceTable) -> list[Record]:
 
 
 def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Row]:
-    """Return the rows that a session holds, without decoding them.
+    """Return the encoded records of a session's instances, without decoding them.
 
     The result may include false positives that contain the session id in another field.
     """

@@ -14,7 +14,7 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name that the joining node must have, or "" to allow any name."""
     until_ms: int
     node_key: bytes = b""
-    """The key of the node that used the invite. That node may retry if the response was lost."""
+    """The key of the node that used the invite, stored so that the same node can retry."""
 
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -32,19 +32,19 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
     """The cluster's trust state. It is small and rarely changes, so each change creates a copy."""
 
     fingerprint: str = ""
-    """The fingerprint of the current secret.
+    """The fingerprint of the current cluster secret.
 
-    Empty if the cluster has no secret or still uses the secret from its bootstrap.
+    It is empty if the cluster has no secret or still uses the secret that it was created with.
     """
     previous: str = ""
     """The previous fingerprint while a secret rotation is in progress."""
     is_secured: bool = False
-    """Whether the mode is mixed rather than open when grants are not enforced."""
+    """Selects the security mode while grants are not enforced: "mixed" if True, else "open"."""
     is_reopened: bool = False
     invites: dict[bytes, Invite] = {}
     admitted: dict[bytes, AdmittedNode] = {}
     dismissed: dict[bytes, int] = {}
-    """Maps the key of each removed node to the epoch in which it was removed."""
+    """Maps the key of each removed node to the configuration epoch in which it was removed."""
 
     def key_of(self, nid: int, members: Mapping[int, _HasKey]) -> bytes:
         """Return the key hash that is recorded for a node, or b"" if there is none yet."""
@@ -53,9 +53,10 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
         return next((key for key, node in self.admitted.items() if node.nid == nid), b"")
 
     def validate_peer(self, nid: int, key: bytes, members: Mapping[int, _HasKey]) -> None:
-        """Raise ``Invalid`` unless the key is allowed to act as the node ``nid``.
+        """Raise ``Invalid`` unless ``key`` is an accepted public key for the node ``nid``.
 
-        An unknown node is accepted, because the handshake has proved that it has the secret.
+        A node without a recorded key is accepted, because it has already proved in the handshake
+        that it knows the cluster secret.
         """
         if key in self.dismissed:
             raise Invalid(

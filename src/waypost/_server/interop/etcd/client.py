@@ -57,7 +57,10 @@ _OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
 )
 _NEEDS_LEADER: Final = ("hasleader", "true")
-"""Metadata that makes an etcd member without a leader fail calls and watches instead of hanging."""
+"""gRPC metadata that makes an etcd member reject calls and watches while it has no leader.
+
+Without it, those requests would hang.
+"""
 
 _READ_AHEAD: Final = 64
 """The number of watch messages to buffer, which bounds memory if the event loop falls behind."""
@@ -116,7 +119,10 @@ class EtcdClient:
     async def txn(
         self, compares: list[bytes], success: list[bytes], failure: Sequence[bytes] = ()
     ) -> rpc.TxnResponse:
-        """Run a transaction without retrying. After ``TimedOut``, it may still be applied."""
+        """Run a transaction without retrying.
+
+        If this raises ``TimedOut``, etcd may still apply the transaction.
+        """
         encoded = rpc.txn(compares, success, list(failure))
         response = rpc.parse_txn(await self._call(rpc.TXN, encoded))
         self._check(response.header)
@@ -151,7 +157,8 @@ class EtcdClient:
 
     async def keep_alive(self, lease: int) -> bool:
         """Renew a lease. Return False if it has already expired."""
-        # This is a streaming method, but one message each way looks like a unary call on the wire.
+        # LeaseKeepAlive is a streaming RPC. A stream with one message in each direction has the
+        # same wire format as a unary call, so it can be sent as one.
         _, ttl_s = rpc.parse_lease(await self._call(rpc.KEEP_ALIVE, rpc.lease_request(lease)))
         return ttl_s > 0
 
@@ -170,7 +177,8 @@ class EtcdClient:
         """
         number = self._current
         token = await self._authenticated()
-        # Creating a single watch takes one message, so the request needs no stream.
+        # Watch is a bidirectional streaming RPC, but only one request is sent, so it can be called
+        # as a server-streaming RPC.
         to_stream: grpc.UnaryStreamMultiCallable[bytes, bytes]
         to_stream = self._channel(number).unary_stream(rpc.WATCH)
         call = to_stream(request, metadata=_metadata(token))
@@ -205,7 +213,7 @@ class EtcdClient:
             await asyncio.sleep(RETRY_S)
 
     async def _call(self, method: str, request: bytes) -> bytes:
-        """Make one attempt, and repeat it once with a new token if etcd rejects the token."""
+        """Call an RPC method. If etcd rejects the auth token, retry once with a new token."""
         number = self._current
         for is_last in (False, True):
             token = await self._authenticated()
@@ -246,7 +254,7 @@ class EtcdClient:
         ended = asyncio.Event()
 
         def notify(_: object) -> None:
-            # The event loop is closed, so no task is waiting.
+            # RuntimeError means that the event loop is closed, in which case no task is waiting.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(ended.set)
 
@@ -345,7 +353,8 @@ async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
     room = threading.Semaphore(_READ_AHEAD)
 
     def read() -> None:
-        # The event loop is closed, so the consumer is gone.
+        # RuntimeError means that the event loop is closed, in which case the thread can simply
+        # exit.
         with contextlib.suppress(RuntimeError):
             try:
                 for message in call:

@@ -85,7 +85,7 @@ class WatchResponse(msgspec.Struct, frozen=True):
     header: ResponseHeader
     canceled: bool
     compact_revision: int
-    """The revision of the last compaction if the start revision is gone, otherwise 0."""
+    """The compaction revision if the watch's start revision was compacted, and otherwise 0."""
     cancel_reason: str
     events: list[Event]
 
@@ -169,7 +169,8 @@ def txn(compares: list[bytes], success: list[bytes], failure: list[bytes]) -> by
 def watch_request(key: bytes, end: bytes, start_revision: int, *, puts_only: bool = False) -> bytes:
     """Encode a request to watch [key, end), starting at ``start_revision``."""
     create = octets(1, key) + octets(2, end) + number(3, start_revision)
-    create += chosen(5, 1) if puts_only else b""  # FilterType.NODELETE
+    # Field 5 is the event filter, and the value 1 (NODELETE) omits delete events.
+    create += chosen(5, 1) if puts_only else b""
     return message(1, create)
 
 
@@ -222,7 +223,10 @@ def parse_watch(encoded: bytes) -> WatchResponse:
 
 
 def parse_lease(encoded: bytes) -> tuple[int, int]:
-    """Parse a ``GRANT`` or ``KEEP_ALIVE`` response into (lease id, TTL), with 0 if expired."""
+    """Return the lease id and TTL from a ``GRANT`` or ``KEEP_ALIVE`` response.
+
+    The TTL is 0 if the lease has expired.
+    """
     values = FieldValues(encoded)
     return values.integer(2), values.integer(3)
 

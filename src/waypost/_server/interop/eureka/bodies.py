@@ -70,7 +70,10 @@ _HOST: Final = PREFIX + "hostName"
 _PORT: Final = PREFIX + "port"
 _SECURE_PORT: Final = PREFIX + "securePort"
 _NO_PORT: Final = PREFIX + "noPort"
-"""The metadata key that lists the enabled ports that were 0: ``port``, ``securePort`` or both."""
+"""The metadata key that lists the ports that were enabled but had the number 0.
+
+Its value contains ``port``, ``securePort`` or both.
+"""
 _COUNTRY: Final = PREFIX + "countryId"
 _RENEWAL: Final = PREFIX + "renewalIntervalInSecs"
 _DURATION: Final = PREFIX + "durationInSecs"
@@ -348,7 +351,10 @@ def overridden(status: Status, override: Status) -> tuple[Health, str]:
 
 
 def override_of(health: Health, why: str) -> Status:
-    """Return the override encoded in a health and its reason, or ``UNKNOWN`` if there is none."""
+    """Return the Eureka status override implied by a health and its reason.
+
+    Return ``UNKNOWN`` if there is no override.
+    """
     for status in STATUSES:
         if why == _OVERRIDE + status:
             return status

@@ -48,14 +48,17 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     ephemeral: bool = True
     cluster_name: str | None = None
     metadata: dict[str, str | None] | None = None
-    """Values can be null, which Spring Cloud Alibaba sends for an address that the machine lacks.
+    """The instance metadata.
+
+    Values may be null. For example, Spring Cloud Alibaba sends null for an address that the machine
+    does not have.
     """
     instance_id: str | None = None
     service_name: str | None = None
 
 
 class ListedHost(Host, frozen=True, rename="camel", gc=False):
-    """A host in a response, which also includes its heartbeat settings."""
+    """A Nacos instance as returned to clients, with additional heartbeat settings."""
 
     instance_heart_beat_interval: int = BEAT_MS
     instance_heart_beat_time_out: int = LEASE_MS
@@ -83,7 +86,10 @@ def id_of(name: NacosName, host: Host) -> InstanceId:
 
 
 def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
-    """Convert a host to an instance of ``name.plain`` or ``name.hashed``, or raise ``Invalid``."""
+    """Convert a Nacos instance to a Waypost instance, or raise ``Invalid``.
+
+    ``service`` must be either ``name.plain`` or ``name.hashed``.
+    """
     meta = name.meta_in(service)
     for key, value in (host.metadata or {}).items():
         if key and value is not None and key not in _RESERVED_KEYS:
@@ -104,7 +110,10 @@ def health_of(host: Host) -> tuple[Health, str]:
 
 
 def is_ephemeral(record: Record) -> bool:
-    """Return True if the record has a session, or has lost it and is suspect until eviction."""
+    """Return True if the instance is tied to a client session.
+
+    This includes a suspect instance whose session has expired and that is waiting for eviction.
+    """
     return bool(record.session) or record.suspect
 
 

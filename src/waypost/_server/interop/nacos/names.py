@@ -39,10 +39,13 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     name: str
     digest: str
     plain: ServiceName
-    """The plain service name, or an empty string if there is none."""
+    """The Waypost service name without a hash suffix, or "" if this Nacos name has no such form."""
     hashed: ServiceName
     services: tuple[ServiceName, ...]
-    """All services that can contain its instances, including instances from other APIs."""
+    """The Waypost services that may contain instances of this Nacos service.
+
+    These include instances that were registered through other APIs.
+    """
 
     @property
     def grouped(self) -> str:
@@ -61,7 +64,9 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
         """Return True if an instance of one of ``services`` belongs to this Nacos name."""
         meta = instance.meta
         if self.plain and self.plain not in (instance.service, meta.get(NACOS_ALIAS_KEY)):
-            return False  # Otherwise a grant for "orders-*" would allow impersonating "orders".
+            # Do not trust the Nacos name in the metadata alone. Otherwise, a client that may only
+            # register "orders-*" could add instances to "orders".
+            return False
         return NACOS_NAME_KEY not in meta or name_of(instance) == self
 
 
@@ -78,7 +83,9 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     if _LABEL.fullmatch(namespace):
         hashed = f"{prefix}{_stem(name)}-{digest}"
-    else:  # A prefix is still needed, or grants for the public namespace would cover the service.
+    # The namespace is not a valid DNS label, so hash it. It cannot be omitted, because grants for
+    # the public namespace would then cover the service.
+    else:
         hashed = f"{_stem(namespace)}-{_digest(namespace)}/{_stem(name)}-{digest}"
     if group != DEFAULT_GROUP:
         return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
