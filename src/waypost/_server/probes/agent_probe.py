@@ -29,7 +29,7 @@ _A2A_ERROR: Final = re.compile(
     r'"code"\s*:\s*-32(001|004|602)|TASK_NOT_FOUND|UNSUPPORTED_OPERATION|INVALID_PARAMS'
     r'|"Task not found'
 )
-"""Matches the errors that a working A2A agent returns when asked for a nonexistent task."""
+"""Matches the errors that a working A2A agent returns for a nonexistent task id."""
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")
 
 
