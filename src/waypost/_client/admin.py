@@ -19,7 +19,10 @@ from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 CONNECT_S: Final = 3.0
 """The timeout for connecting to one node. It is generous because these requests are not retried."""
 CHANGE_S: Final = 30.0
-"""The timeout for a membership or access change, which may include a new node catching up."""
+"""The timeout for a membership or access change.
+
+It is long because adding a node includes waiting for that node to catch up with the log.
+"""
 
 
 async def request_cluster(server: str, request: wire.ClusterRequest) -> wire.ClusterState:

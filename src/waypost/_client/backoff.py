@@ -16,7 +16,10 @@ from waypost._client.rng import random
 from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 
 MOVE_AFTER_MS: Final = 500
-"""How long a node may keep failing before the client fails over. An election takes less time."""
+"""How long a node may keep returning errors before the client switches to another node.
+
+A leader election normally finishes within this time, so it does not trigger a failover.
+"""
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):

@@ -170,7 +170,7 @@ class BlockingService(_Living[LiveService]):
 
 
 def live_service_of(service: BlockingService) -> LiveService:
-    """Wait until a service is ready and return its internals, for use within the package."""
+    """Wait until a service is ready, and return its ``LiveService``. For internal use only."""
     return service._ready()  # pyright: ignore[reportPrivateUsage]
 
 
@@ -281,7 +281,7 @@ class BlockingRegistry:
     def __init__(self, options: ConnectOptions) -> None:
         self._client = ForkSafeClient(options)
 
-    # Providers
+    # Registering instances
 
     def register(
         self,
@@ -381,7 +381,7 @@ class BlockingRegistry:
     drain = _waits_for(Registry.drain)
     undrain = _waits_for(Registry.undrain)
 
-    # Consumers
+    # Discovering services
 
     resolve = _waits_for(Registry.resolve)
     services = _waits_for(Registry.services)
@@ -478,7 +478,7 @@ class BlockingRegistry:
 
 
 def current_core(registry: Registry | BlockingRegistry) -> ClientCore:
-    """Return the internals of either kind of client in this process, for use within the package."""
+    """Return the ``ClientCore`` of an asyncio or blocking client. For internal use only."""
     if isinstance(registry, BlockingRegistry):
         registry = registry._wrapped()  # pyright: ignore[reportPrivateUsage]
     return core_of(registry)
@@ -567,7 +567,7 @@ class BlockingRegistration:
         effect.
         """
         if os.getpid() == self._pid:
-            with suppress(Unavailable):  # Closing the client already deregistered it.
+            with suppress(Unavailable):  # If the client is closed, there is nothing left to do.
                 client_loop_of(self._registration).wait(self._registration.leave())
 
     def __enter__(self) -> Self:

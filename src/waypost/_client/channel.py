@@ -42,13 +42,19 @@ CLOSE_S: Final = 1.0
 """How long ``close`` waits for buffered data to be sent. It is short so that exit is not delayed.
 """
 MOVE_WITHIN_S: Final = 0.1
-"""The maximum random delay before a move, so that a node's clients do not all arrive together."""
-STILL_HERE_S: Final = 1.0
-"""The average delay between attempts to leave a stopping node, which limits connection churn."""
-SPREAD_S: Final = 2.0
-"""The average delay before a new client moves to a random member.
+"""The maximum random delay before switching to another node.
 
-Short-lived clients exit before then, and so avoid a second connection.
+The delay keeps the clients of a stopping node from all reconnecting at the same moment.
+"""
+STILL_HERE_S: Final = 1.0
+"""The average delay between attempts to fail over from a node that is shutting down.
+
+The delay limits connection churn while no other node is available.
+"""
+SPREAD_S: Final = 2.0
+"""The average delay before a new client reconnects to a random cluster member to balance the load.
+
+Short-lived clients exit before then, so they never open a second connection.
 """
 
 
@@ -70,7 +76,7 @@ class Channel:
     def __init__(self, options: ConnectOptions, *, random: Callable[[], float] = random) -> None:
         self.identity = ClientOrigin(options.registry)
         self.seen: Revision = 0
-        """The highest revision that this client has seen. Later responses must not be older."""
+        """The highest revision that this client has seen. Reads must not return older data."""
         self.cluster = ""
         self._is_static = options.static is not None
         self._random = random
@@ -173,7 +179,7 @@ class Channel:
         raise Unavailable(f"No other node is available ({'; '.join(whys) or 'none is known'}).")
 
     def saw(self, revision: Revision) -> None:
-        """Record the revision of a response."""
+        """Update the highest revision that this client has seen."""
         self.seen = max(self.seen, revision)
 
     def leave(self) -> None:
@@ -272,7 +278,8 @@ class Channel:
                 connection.retire(RETIRE_S)
 
         late = self._loop.call_later(HAND_OVER_S, end)
-        # Defer this, because the listener sends its first requests later in this loop iteration.
+        # The listener sends its first requests later in this event loop iteration. Defer the wait
+        # so that it includes those requests.
         self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
     def _still_here(self, connection: Connection) -> None:
@@ -321,7 +328,7 @@ class Channel:
             self._spreading = self._loop.call_later(wait_s, self._spread)
 
     def _spread(self) -> None:
-        """Move to another node with probability 1 - 1/n, which spreads clients over n nodes."""
+        """Switch nodes with probability 1 - 1/n, to spread clients evenly over n nodes."""
         if self._random() * len(self._failover.others) >= 1:
             self.leave()
 

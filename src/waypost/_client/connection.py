@@ -42,19 +42,23 @@ from waypost.errors import (
 UNDER_WAY_MAX: Final = 1024
 """The maximum number of requests in flight. It matches the node's per-connection write limit."""
 SILENT_PINGS: Final = 2
-"""The number of silent ping intervals after which a node counts as unresponsive.
+"""The number of ping intervals without incoming data after which a node is considered unresponsive.
 
-A ping is sent after the first interval, so its response is overdue after the second.
+The client sends a ping after the first interval, so the response is overdue after the second.
 """
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
 TLS_PATIENCE: Final = 3
-"""The factor by which TLS extends the connect timeout.
+"""The factor by which the connect timeout is multiplied for TLS connections.
 
-Handshakes queue up after a node fails, and a client that times out early has to queue again.
+When a node fails, its clients all reconnect and their TLS handshakes queue up on the other nodes. A
+client that timed out too early would lose its place in that queue.
 """
 TIMEOUT_STEPS: Final = 4
-"""The number of steps in ``_response_timeout``. One local stall uses at most a quarter of it."""
+"""The number of intervals into which ``_response_timeout`` divides a timeout.
+
+If this process stalls, the stall counts as only one interval, or a quarter of the timeout.
+"""
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
 
@@ -183,7 +187,10 @@ class Connection(asyncio.Protocol):
         return self._loop.time() - self.last_contact_at - self._missed_s
 
     def was_only_slow(self) -> None:
-        """Double the tolerated silence, because the node turned out to be slow rather than down."""
+        """Double the time after which this node is considered unresponsive.
+
+        This is called when a node that appeared to be down turns out to be merely slow.
+        """
         self._silent_pings *= 2
 
     @property
@@ -328,7 +335,8 @@ class Connection(asyncio.Protocol):
     def _look(self) -> None:
         ping_s = self.welcome.ping_ms / 1000
         now = self._loop.time()
-        # Data that arrived during a local stall may be unread.
+        # If this timer fired late, the process was stalled and may not have read the node's data
+        # yet. Don't count that delay against the node.
         self._missed_s += now - self._look_at
         silent_s = self._silent_s
         if silent_s >= self.welcome.deadline_ms / 1000:
@@ -356,11 +364,12 @@ class Connection(asyncio.Protocol):
 
 @asynccontextmanager
 async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
-    """Apply a timeout that discounts stalls of this process.
+    """Apply a timeout that mostly excludes the time during which this process is stalled.
 
     A process with thousands of clients, or on a busy machine, may read a response long after it
     arrived. A plain timeout would then drop working connections, and reconnecting would add more
-    load. This timeout therefore advances in steps, and a delayed step still counts as one step.
+    load. The timeout is therefore split into consecutive timers. If one timer fires late, the
+    remaining timers still run for their full duration.
     """
     loop = asyncio.get_running_loop()
     step_s = timeout_s / TIMEOUT_STEPS
@@ -420,7 +429,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
 
 
 def error_of(fault: wire.Fault) -> WaypostError:
-    """Convert a fault frame to an exception. An unknown code yields a plain ``WaypostError``."""
+    """Convert an error response to an exception. Unknown error codes become ``WaypostError``."""
     kind = ERRORS_BY_CODE.get(fault.code)
     if kind is None:
         return WaypostError(f"{fault.message} ({fault.code})")
@@ -434,7 +443,7 @@ def error_of(fault: wire.Fault) -> WaypostError:
 def _why(error: OSError) -> str:
     if isinstance(error, socket.gaierror) or error.errno is None:
         return (error.strerror or str(error)).lower()
-    return os.strerror(error.errno).lower()  # asyncio's message repeats the address.
+    return os.strerror(error.errno).lower()  # asyncio's own message includes the address.
 
 
 def _ignore(kind: int, frame_id: int, body: bytes) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 served: Final[list[str]] = []
-"""The services that server hooks have registered in this process."""
+"""The names of the services that the server integrations have registered in this process."""
 
 
 def own_name() -> str:

@@ -100,7 +100,7 @@ class ClientCore:
         near: str | None = None,
         panic: bool = False,
     ) -> LiveService:
-        """Return the live state of a service, cached by the arguments of ``Registry.service``."""
+        """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
         validate_policy(policy)
         name = validate_service(name)
         query = Query("any", tuple(tags), zone, version, dict(meta or {}))
@@ -144,7 +144,10 @@ class ClientCore:
 
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:
-        """Wait up to ``wait_s`` for the site names, and assume no sites if the wait fails."""
+        """Wait up to ``wait_s`` seconds for a connection, whose handshake provides the site names.
+
+        If the registry is unreachable, assume that it has no linked sites.
+        """
         try:
             async with asyncio.timeout(wait_s):
                 await self.channel.connected(patient=False)
@@ -233,5 +236,5 @@ def open_core(
 async def _drained(registration: Registration, deadline: float) -> None:
     try:
         await registration.drain(deadline)
-    except WaypostError as error:  # The instance is deregistered regardless.
+    except WaypostError as error:  # A failed drain must not prevent deregistration.
         log.warning("Could not drain %s. %s", registration.instance.id, error)

@@ -1,13 +1,14 @@
-"""Tracks the instances that a client should have registered, and the commands to get there.
+"""Tracks the instances that a client wants registered, and computes the commands to send.
 
-Each instance has a version that increases with every local change, and the last version that the
-registry acknowledged. A command is due whenever the two differ. If the registry has lost an
-instance, its acknowledged version is reset. This one rule covers registration, updates,
-deregistration and recovery.
+Each instance has a version that increases with every local change. The client also records the last
+version that the registry acknowledged. Whenever the two differ, a command is due, which means that
+it needs to be sent. If the registry no longer has an instance, its acknowledged version is reset.
+This one rule covers registration, updates, deregistration and recovery.
 
-A command stays in flight when the connection is lost, and is resent as the same write until a
-response arrives. That response may predate the session's latest attachment. In that case, the
-instance list from the attachment takes precedence.
+If the connection is lost, a command stays in flight and is resent with the same request id until a
+response arrives. Meanwhile, the client attaches its session to the new connection, and the registry
+returns the session's instances. If the response to the command is older than that list, the list
+takes precedence.
 
 Invariants:
 
@@ -41,14 +42,14 @@ from waypost.model import Health, Instance, Revision, SessionId
 RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
 """The state of a registration. See ``Registration.state``."""
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
-"""The error codes that show that a deregistered instance was already gone."""
+"""The error codes that mean that the instance to deregister no longer exists."""
 HOST_TO_FIND: Final = "to-be-found"
 """A placeholder host, which is replaced by the local address of the first connection."""
 WHY_STILL: Final = "the provider's event loop is blocked"
 
 
 class DesiredInstance:
-    """The desired state of one instance, and its progress toward that state."""
+    """The desired state of one instance, and the version that the registry has acknowledged."""
 
     __slots__ = (
         "acknowledged",
@@ -87,9 +88,11 @@ class DesiredInstance:
         self.acknowledged = 0
         self.under_way: Due | None = None
         self.missed_at: Revision = 0
-        """The revision of the latest attachment at which the session lacked this instance."""
+        """The latest revision at which the registry reported this instance missing from the
+        session.
+        """
         self.newer = 0
-        """The incarnation of the process that took over the id, or 0."""
+        """The incarnation number with which another process re-registered this id, or 0."""
         self.has_been_sent = False
         self.state: RegistrationState = "pending"
         self.error: WaypostError | None = None
@@ -177,7 +180,10 @@ class DesiredState:
                 desired.instance = msgspec.structs.replace(desired.instance, host=host)
 
     def assume(self, desired: DesiredInstance, health: Health, why: str) -> None:
-        """Record a health state that a separate request sets, without making a command due."""
+        """Record a health state locally, without scheduling a command.
+
+        The caller sends the change to the registry in a separate request, such as a drain.
+        """
         self._check(desired)
         desired.health, desired.why = health, why
 
@@ -197,7 +203,7 @@ class DesiredState:
         return any(desired.under_way is not None for desired in self._instances.values())
 
     def due(self, count: int | None = None) -> list[Due]:
-        """Return up to ``count`` commands that are due, and mark them as in flight."""
+        """Return up to ``count`` commands that need to be sent, and mark them as in flight."""
         taken: list[Due] = []
         for desired in self._instances.values():
             if len(taken) == count:
@@ -209,16 +215,16 @@ class DesiredState:
         return taken
 
     def forgotten(self) -> None:
-        """Mark all instances as due, because the registry lost its data or was replaced."""
+        """Mark all instances for re-registration after the registry has lost its data."""
         for desired in self._instances.values():
             desired.acknowledged = 0
             desired.missed_at = 0
 
     def attached(self, revision: Revision, holds: Mapping[tuple[str, str], int] | None) -> None:
-        """Mark the instances that are missing from a newly attached session as due.
+        """Mark instances for re-registration if they are missing from the newly attached session.
 
-        ``holds`` maps the session's instances to their incarnations, or is None if they are
-        unknown.
+        ``holds`` maps the instances that the registry has for this session to their incarnations.
+        If it is None, all of the session's instances are registered again.
         """
         for desired in self._instances.values():
             if not desired.session:
@@ -229,7 +235,10 @@ class DesiredState:
                 desired.missed_at = revision
 
     def superseded(self, by: Holding) -> DesiredInstance | None:
-        """Record that another process took over an id, and return the instance if this ends it."""
+        """Record that another process has registered the same instance id.
+
+        Return this client's instance if its registration ends as a result, and None otherwise.
+        """
         desired = self.find(by.service, by.id)
         if desired is None or desired.state == "leaving":
             return None
@@ -237,7 +246,7 @@ class DesiredState:
         return desired if self._stands_down(desired) else None
 
     def failed(self, due: Due) -> None:
-        """Make a command due again after it failed or its outcome is unknown."""
+        """Allow a command to be sent again after it failed or its outcome is unknown."""
         if due.desired.under_way is due:
             due.desired.under_way = None
 
@@ -313,7 +322,7 @@ class DesiredState:
 
 
 def error_of(refused: Refused) -> WaypostError:
-    """Convert a refused outcome to an exception."""
+    """Convert the registry's rejection of a command to an exception."""
     return ERRORS_BY_CODE.get(refused.code, Rejected)(refused.message)
 
 

@@ -1,4 +1,4 @@
-"""Detection of the optional dependencies in the extra ``waypost[server]``."""
+"""Checks whether the optional dependencies of ``waypost[server]`` are installed."""
 
 from importlib.util import find_spec
 from typing import Final
@@ -10,11 +10,12 @@ _SERVER_MODULES: Final = ("httptools", "starlette", "zstandard")
 
 
 def server_problem() -> str:
-    """Return why the server cannot run here and how to fix that, or "" if it can run."""
+    """Return an error message if the server cannot run in this environment, or "" if it can."""
     if find_spec("fcntl") is None:
         return "The Waypost server does not run on Windows. Use Linux, WSL or a container."
     if not all(map(find_spec, _SERVER_MODULES)):
-        # Waypost is not published on PyPI, so the bare name could install an unrelated package.
+        # Suggest a local path. Waypost is not published on PyPI, so "pip install waypost" could
+        # install an unrelated package.
         return (
             "The server's dependencies are not installed. Run pip install './waypost[server]', "
             "where ./waypost is your clone of the repository."
@@ -23,6 +24,6 @@ def server_problem() -> str:
 
 
 def require_server() -> None:
-    """Raise ``Rejected`` if the server cannot run here. Call this before importing it."""
+    """Raise ``Rejected`` if the server cannot run here. Call this before importing the server."""
     if problem := server_problem():
         raise Rejected(problem)

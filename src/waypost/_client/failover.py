@@ -26,9 +26,12 @@ from waypost._protocol.addresses import ADDRESSES_MAX, Address
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
 """The reconnection backoff. The cap keeps recovery within seconds after a long outage."""
 LIVED_MS: Final = 1_000
-"""How long a connection must last to count as stable, which excludes immediate disconnects."""
+"""How long a connection must stay open to count as stable. A shorter one counts as a failure."""
 PATIENCE_DOUBLINGS: Final = 3
-"""How often the connect timeout doubles. The limit keeps a dead node from stalling a round."""
+"""The maximum number of times that the connect timeout is doubled.
+
+Without a limit, an unreachable node would delay the attempts on the other nodes for too long.
+"""
 
 
 class Attempt(msgspec.Struct, frozen=True, gc=False):
@@ -84,7 +87,7 @@ class Failover:
         retained = self._given | {at, *members}
         for address in [each for each in self._order if each not in retained]:
             if len(self._order) > ADDRESSES_MAX:
-                self._order.remove(address)  # This is a former member.
+                self._order.remove(address)  # This node is no longer a cluster member.
         self._at = self._order.index(at)
         return fresh
 
@@ -125,7 +128,7 @@ class Failover:
 
 
 def describe_failure(address: Address, why: str) -> str:
-    """Format an address and the reason why it failed as an item of a list within a sentence."""
+    """Format a connection failure as "address: reason", for use in an error message."""
     return f"{address}: {why.removesuffix('.')}"
 
 

@@ -36,9 +36,12 @@ log = logging.getLogger("waypost.client")
 PENDING_MAX: Final = 4096
 """The number of unread changes that a watch buffers. This bounds the memory of a slow reader."""
 REPORTED_CANDIDATES_MAX: Final = 30
-"""The number of candidates in a pick reported to the console, which keeps the frame small."""
+"""The maximum number of candidate instances in a load-balancing report to the web console.
+
+The limit keeps the report small.
+"""
 REWATCH_S: Final = 0.5
-"""The delay before retrying a watch that failed temporarily. An election fits within it."""
+"""The delay before retrying a watch after a temporary error. It allows for a leader election."""
 REST: Final = 10
 """The minimum time between refreshes of a slow view, as a multiple of the refresh duration.
 
@@ -46,7 +49,10 @@ This limits a large, constantly changing view to a tenth of the process's time. 
 instances then lags by about 0.1 s.
 """
 REST_FROM_S: Final = 0.001
-"""The refresh duration above which ``REST`` applies. Faster refreshes are too cheap to throttle."""
+"""Views that take longer than this to refresh are throttled (see ``REST``).
+
+Faster refreshes cost too little to be worth throttling.
+"""
 HOLD_S: Final = 5.0
 """How long a view retains instances after the registry has lost its data.
 
@@ -67,7 +73,7 @@ class LiveView:
         """Callbacks that run after the view changes, at most once per loop iteration."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
         self.is_choice_wanted = False
-        """Whether the console has requested an explanation of the next pick."""
+        """Whether the web console has requested a report on the next load-balancing decision."""
         self.error: WaypostError | None = None
         """The error with which the registry permanently rejected the watch, if any."""
         self.watch_id = 0
@@ -76,15 +82,16 @@ class LiveView:
         self._views = views
         self._changed = asyncio.Event()
         self._due: asyncio.Handle | None = None
-        """The scheduled call of ``refreshes``, if the view has changed since they last ran."""
+        """The scheduled run of the ``refreshes`` callbacks, or None if they are up to date."""
         self._rests_until = 0.0
         self._parts: list[Record] = []
-        """The records received so far of a snapshot that spans several frames."""
+        """The records of a multi-frame snapshot that have been received so far."""
         self._as_of_ms = 0
         """The Unix time at which the view was last current. It is used while disconnected."""
         self._saved_at = 0.0
         self._hold: asyncio.TimerHandle | None = None
-        """The timer that removes instances retained after the registry lost its data."""
+        """The timer that expires the instances that the view kept after the registry lost its data.
+        """
 
     @property
     def is_known(self) -> bool:
@@ -199,7 +206,7 @@ class LiveView:
         self._notify(reported)
 
     def report_choice(self, choice: Choice) -> None:
-        """Send the explanation of a pick, if the watch that requested it is still active."""
+        """Report a load-balancing decision, if the watch that requested it is still active."""
         if self.watch_id == self._sampling_watch_id and self._views.connection is not None:
             some = sorted(choice.candidates, key=lambda each: not each.why)[
                 :REPORTED_CANDIDATES_MAX
@@ -223,7 +230,7 @@ class LiveView:
             self._hold = None
 
     def note_time(self, last_contact_at_ms: int) -> None:
-        """Record the time of the last contact with the registry, if the view is live."""
+        """Record the time of the last contact with the registry, if the watch is connected."""
         if self.view.source == "follower" and last_contact_at_ms:
             self._as_of_ms = last_contact_at_ms
 
@@ -247,7 +254,8 @@ class LiveView:
         if changes:
             self._saved_at = 0.0
         if self._due is None:
-            # Schedule this before waking subscribers, so that user code sees current views.
+            # Schedule the refresh before waking the watchers, so that application code never
+            # receives a change that its ``Service`` objects do not reflect yet.
             loop = asyncio.get_running_loop()
             if loop.time() < self._rests_until:
                 self._due = loop.call_at(self._rests_until, self._settle)
@@ -262,7 +270,10 @@ class LiveView:
         self._changed.clear()
 
     def settle(self, *, at_any_cost: bool = False) -> None:
-        """Run a scheduled refresh now. A throttled view only does so with ``at_any_cost``."""
+        """Run the scheduled refresh immediately, if there is one.
+
+        If the view is being throttled, the refresh only runs when ``at_any_cost`` is True.
+        """
         if self._due is not None and (
             at_any_cost or asyncio.get_running_loop().time() >= self._rests_until
         ):
@@ -478,14 +489,14 @@ class ChangeQueue:
         """Subscribe to a view. This must be called on ``client_loop``."""
         self._client_loop = client_loop
         self.taken: deque[Change] = deque()
-        """The changes that ``fill`` has handed over to the reader.
+        """The changes that are ready for the reader. ``fill`` appends to this queue.
 
         Only the reader pops from this queue. If the reader is canceled, unread changes stay here.
         """
         self.live_view = live_view
         self._timeout_s = timeout_s
         self._known: dict[Key, Record] = {}
-        """The records as of the last change that was handed over to the reader."""
+        """The records as the reader will see them after it has read all changes in ``taken``."""
         self._pending: deque[Change] = deque()
         self._is_behind = False
         """Whether the buffer overflowed, so the next read must diff ``_known`` against the view."""
@@ -552,7 +563,7 @@ class ChangeQueue:
                 await self._changed.wait()
 
     def _take_in(self) -> None:
-        self.live_view.settle()  # Views must show a change before the reader receives it.
+        self.live_view.settle()  # Update ``Service`` objects before delivering the changes.
         self.taken.extend([self._pop() for _ in range(len(self._pending))])
 
     def _pop(self) -> Change:

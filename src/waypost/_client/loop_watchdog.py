@@ -13,9 +13,9 @@ from typing import Final
 PING_INTERVAL_S: Final = 1.0
 """How often the watchdog checks the loop. One callback per second has negligible cost."""
 MISSED_PINGS_MAX: Final = 60
-"""The number of ticks without a response after which the loop counts as blocked.
+"""The number of ping intervals without a response after which the loop is considered blocked.
 
-A minute is long enough that a merely busy loop stays healthy.
+This amounts to a minute, so a loop that is merely busy is not reported as blocked.
 """
 
 

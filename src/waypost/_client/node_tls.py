@@ -39,7 +39,7 @@ async def connect_to_node(
             address.host,
             address.port,
             ssl=_context(),
-            server_hostname=fingerprint,  # SNI identifies the expected registry.
+            server_hostname=fingerprint,  # Send the expected fingerprint through SNI.
             ssl_shutdown_timeout=_GOODBYE_S,
         )
     except (ssl.SSLError, ConnectionResetError) as error:
@@ -56,9 +56,9 @@ async def connect_to_node(
 @cache
 def _context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = (
-        ssl.TLSVersion.TLSv1_3
-    )  # In TLS 1.3, the server always proves that it holds its key.
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # See check_node.
+    # Require TLS 1.3, in which the server always proves possession of its private key.
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # Skip the standard verification, because check_node verifies the certificate afterward.
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_ecdh_curve("prime256v1")  # X25519 can be five times slower in OpenSSL 3.0.
     return context

@@ -246,12 +246,12 @@ class PendingRegistration:
 
 
 def request_of(pending: PendingRegistration) -> "RegistrationRequest":
-    """Return the request behind a pending registration, for use within the package."""
+    """Return the ``RegistrationRequest`` of a pending registration. For internal use only."""
     return pending._request  # pyright: ignore[reportPrivateUsage]
 
 
 class RegistrationRequest:
-    """The validated arguments of ``Registry.register``, and the steps that register them."""
+    """Validates the arguments of ``Registry.register``, and performs the registration."""
 
     def __init__(
         self,
@@ -295,7 +295,8 @@ class RegistrationRequest:
         # Validate the checks now, so that the caller gets the error.
         checks_for(instance, self._checks)
         self._health: Health = health
-        # Don't defer a permanent registration, because such programs often exit right away.
+        # Never register a permanent instance in the background. A program that registers one often
+        # exits right afterward, and the registration would be lost.
         self._wait_s = 0.0 if wait is None and not self._ttl_ms else wait
         """How long to wait for an unreachable registry, or None to register in the background."""
         self._session = session
@@ -313,7 +314,11 @@ class RegistrationRequest:
         )
 
     async def start(self) -> Registration:
-        """Register the instance, and return once it is acknowledged or left pending."""
+        """Register the instance, and wait for the registry to acknowledge it.
+
+        If the registry is unreachable and background registration is allowed, return a registration
+        in the "pending" state.
+        """
         try:
             return await self._start()
         except BaseException:
@@ -356,9 +361,10 @@ class RegistrationRequest:
         return Registration(session, desired)
 
     async def _is_reached(self) -> bool:
-        """Wait for a connection and return True. On failure, raise if ``wait`` applies.
+        """Wait for a connection to the registry, and return True once it is established.
 
-        Otherwise, log a warning and return False.
+        If the registry is unreachable, raise ``Unavailable``. If background registration is
+        allowed, log a warning and return False instead.
         """
         channel, wait_s = self._session.channel, self._wait_s
         try:

@@ -111,7 +111,7 @@ class Registry:
         self._session = core.session
         self._services: dict[LiveService, Service] = {}
 
-    # Providers
+    # Registering instances
 
     def register(
         self,
@@ -301,7 +301,8 @@ class Registry:
             await self._core.learn_site_names(self._timeout_s)
         if not self._core.site_names:
             return (await self.resolve(service, health="any", consistency="linearizable")).records
-        # Use this read only as a barrier for the next, because a real service may have this name.
+        # This linearizable read is only a barrier that makes the next read up to date. Its result
+        # is discarded, because "service.site" could also be the name of an unrelated service.
         await self.resolve(f"{service}.{self._core.site_names[0]}", consistency="linearizable")
         records = (await self.resolve(service, health="any")).records
         return [record for record in records if not record.site]
@@ -332,7 +333,7 @@ class Registry:
                     pause_s = 1.0
             await asyncio.sleep(pause_s)
 
-    # Consumers
+    # Discovering services
 
     @on_client_loop
     async def resolve(
@@ -554,5 +555,5 @@ class Registry:
 
 
 def core_of(registry: Registry) -> ClientCore:
-    """Return the internals of a client, for use within the package."""
+    """Return the ``ClientCore`` of a client. For internal use only."""
     return registry._core  # pyright: ignore[reportPrivateUsage]

@@ -21,13 +21,19 @@ from waypost._protocol import wire
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
-"""The backoff from the second retry on. It is short so that many attempts fit in the timeout."""
+"""The backoff between retries. The first retry is immediate.
+
+The delays are short so that many attempts fit within the request timeout.
+"""
 EARNED_PER_REQUEST: Final = 0.2
-"""The retries earned by each request. This limits the extra load to 20%, as in Finagle."""
+"""The number of tokens that each request adds to the retry budget.
+
+This limits the extra load from retries to 20%, as in Finagle.
+"""
 TOKENS_MAX: Final = 30.0
 """The capacity of the retry budget, which is the largest burst of retries after a quiet period."""
 TOKENS_PER_S: Final = 3.0
-"""The baseline refill rate, which lets a client with few requests retry too."""
+"""The refill rate of the retry budget. It ensures that a mostly idle client can still retry."""
 
 
 class RetryBudget:
@@ -94,8 +100,9 @@ class RequestSender:
         Args:
             kind: The frame kind.
             request: A function that builds the request for each attempt, or None for an empty body.
-            is_patient: A function that returns whether to wait for a lost registry to return.
-            more_s: Extra time to allow on top of the client's timeout.
+            is_patient: A function that returns True if the request should keep waiting while the
+                registry is unreachable.
+            more_s: Extra time to allow on top of the client's timeout, in seconds.
         """
         timeout_s = self._timeout_s + more_s
         self.check_open()
@@ -122,8 +129,8 @@ class RequestSender:
                         tried.append(describe_failure(connection.address, error.message))
                         wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
-                        # A retry after a lost connection is free. It happens once per new
-                        # connection, so it cannot multiply the load.
+                        # Don't charge the retry budget if the connection was lost. Such a retry
+                        # happens only once per reconnect, so it cannot multiply the load.
                         may_retry = not connection.is_open or self._budget.spend(_now_ms())
                         if is_too_late or not may_retry:
                             if len(tried) > 1:

@@ -138,7 +138,10 @@ class LiveService:
         near: str = "",
         panic: bool = False,
     ) -> None:
-        """Subscribe to a view. ``query`` must match any health, because the pool filters by it."""
+        """Subscribe to a view.
+
+        ``query`` must not filter by health, because the pool applies its own health filter.
+        """
         self._client_loop = client_loop
         self.live_view = live_view
         self._query = query
@@ -182,7 +185,7 @@ class LiveService:
                 self._client_loop.soon(
                     partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
-        endpoint.in_flight += 1  # CPython 3.10+ does not switch threads in this statement.
+        endpoint.in_flight += 1  # No lock is needed, as CPython 3.10+ won't switch threads here.
         return StartedCall(self, endpoint, self._clock_ns())
 
     def end(self, started: "StartedCall", ok: bool | None) -> int:
@@ -200,7 +203,7 @@ class LiveService:
         return elapsed_ns
 
     def release(self, started: "StartedCall") -> None:
-        """Stop tracking a call without recording its duration, as is needed for streams."""
+        """Stop tracking a call without recording its duration. This is used for streaming calls."""
         with self._lock:
             self.pool.abandon(started.endpoint)
 

@@ -31,9 +31,12 @@ WRITE_AFTER_S: Final = 1.0
 FILES_MAX: Final = 512
 """The maximum number of cache files. It bounds disk usage and the cost of pruning."""
 FILE_BYTES_MAX: Final = 16 << 20
-"""The maximum size of a cache file. It bounds the blocking read on the client loop."""
+"""The maximum size of a cache file. It limits how long reading a file blocks the event loop."""
 REMEMBERED_MAX: Final = 1024
-"""The maximum number of services cached in memory, for clients that resolve many names."""
+"""The maximum number of services cached in memory.
+
+It limits the memory use of clients that resolve many different names.
+"""
 
 
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -30,7 +30,10 @@ from waypost.model import Health, Instance, InstanceId, ServiceName
 log = logging.getLogger("waypost.client")
 
 GOODBYE_S: Final = 1.0
-"""How long to wait for the registry when leaving. It is short because the lease is a fallback."""
+"""How long to wait for the registry to acknowledge a deregistration on exit.
+
+A short wait is enough, because the registry removes the instance anyway when its lease expires.
+"""
 VERIFY_AFTER_S: Final = (0.2, 2.0)
 """The delays before the registry checks that a new instance is reachable.
 
@@ -63,7 +66,7 @@ class ClientSession:
         """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()
         self._retry = Retry(self.push, channel.leave)
-        """Schedules retries of the attachment and of failed commands."""
+        """Schedules retries when attaching the session or sending a command fails."""
         self._session_id = secrets.token_urlsafe(16)
         self._writes = writes
         self._requests = requests
@@ -71,7 +74,8 @@ class ClientSession:
         writes.on_unattached = self._unattached
         self._cluster = ""
         self._lease_ms: tuple[int, int] | None = None
-        """The session's TTL and grace period, or None until the first leased registration."""
+        """The session's TTL and grace period, or None until an instance with a TTL is registered.
+        """
         self._is_attached = False
         self._attaching: asyncio.Task[None] | None = None
         self._connection: Connection | None = None
@@ -82,7 +86,7 @@ class ClientSession:
         self._verifying: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
 
-    # Provider operations
+    # Operations on instances
 
     def begin(
         self,
@@ -218,7 +222,7 @@ class ClientSession:
     # ChannelListener callbacks
 
     def connected(self, connection: Connection) -> None:
-        """Attach the session to a new connection, and then send the missing instances."""
+        """Attach the session to a new connection, and re-register any missing instances."""
         self.disconnected()
         if connection.welcome.cluster != self._cluster:
             self._cluster = connection.welcome.cluster
@@ -240,12 +244,15 @@ class ClientSession:
         self._notify_waiters()
 
     def _unattached(self) -> None:
-        """Schedule a reattachment, because the node rejected a write for an unattached session."""
+        """Schedule reattaching the session to the current connection.
+
+        This is called when the node rejects a write because the session is not attached.
+        """
         self._is_attached = False
         self._retry.later(UnknownSession("The session is not attached to this connection."))
 
     def _moved(self, connection: Connection) -> None:
-        """Reattach the session after the node reports that another connection has taken it."""
+        """Reattach the session after the node reports that it moved to another connection."""
         if connection is self._connection and self._is_attached:
             log.warning(
                 "The session was attached to another connection. Reattaching it at %s.",
@@ -336,7 +343,8 @@ class ClientSession:
             return
         self.desired_state.failed(due)
         if isinstance(error, Denied) and due is self._alone:
-            # The grant may be added later, so keep retrying, but send the other instances first.
+            # Keep retrying, because an admin may grant the permission later. Move this instance to
+            # the back of the queue so that it does not block the others.
             self.desired_state.postpone(due.desired)
             self._retry.later(error)
         elif isinstance(error, Invalid | Denied):

@@ -30,9 +30,12 @@ INHERITED: Final = (
     "new one with waypost.connect()."
 )
 STOP_S: Final = 5.0
-"""How long process exit waits for clients to close. It covers the timeouts of all closing steps."""
+"""How long to wait for open clients to close when the process exits.
+
+This is longer than the combined timeouts of the steps that close a client.
+"""
 SHUTDOWN_TIMEOUT_S: Final = 1.0
-"""How long the thread waits for leftover tasks, which normally finish immediately."""
+"""How long the stopping thread waits for remaining tasks, which normally finish immediately."""
 
 
 class ClientLoop:
@@ -112,7 +115,7 @@ class OnClientLoop(Protocol):
 
 
 def client_loop_of(owner: OnClientLoop) -> ClientLoop:
-    """Return the loop that an object's methods run on, which public classes do not expose."""
+    """Return the client loop of an object. Public classes keep it in a private attribute."""
     return owner._client_loop  # pyright: ignore[reportPrivateUsage]
 
 
@@ -170,7 +173,8 @@ class ClientThread(ClientLoop):
     """The shared client thread, which runs while ``count`` is greater than 0."""
 
     def __init__(self) -> None:
-        # Never use uvloop here, because a forked child must be able to abandon the loop safely.
+        # Use the standard event loop even if uvloop is installed. A forked child inherits this loop
+        # and never uses it again, which is not safe with uvloop.
         selector = _selector_for_greenlets() if has_green_threads() else None
         super().__init__(asyncio.SelectorEventLoop(selector))
         self.clients: set[Client] = set()
@@ -187,7 +191,7 @@ class ClientThread(ClientLoop):
     def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
-        if left := asyncio.all_tasks(self.loop):  # Tasks of closed clients finish on their own.
+        if left := asyncio.all_tasks(self.loop):  # Let the tasks of closed clients finish.
             self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
@@ -202,7 +206,7 @@ class _Threads:
         self._lock = threading.Lock()
         self._thread: ClientThread | None = None
         self._inherited: list[ClientThread] = []
-        """Threads inherited through a fork. The references prevent their finalization."""
+        """Thread objects inherited from the parent process, kept to prevent garbage collection."""
 
     def enter(self) -> ClientThread:
         """Return the thread, starting it if necessary. Pair each call with ``leave``."""

@@ -37,10 +37,11 @@ class View:
         self.source: Source | None = None
         """The origin of the records, or None before the view is loaded.
 
-        A live view reports "follower", because it replicates the registry's state.
+        While the watch is connected, the value is "follower", because the view is a replica of the
+        registry's state.
         """
         self.held: set[Key] = set()
-        """The instances that are retained after the registry lost its data."""
+        """The instances that the view keeps temporarily after the registry has lost its data."""
 
     def resume_at(self, cluster: str) -> Revision:
         """Return the revision to resume a watch from, or 0 to request a snapshot."""
@@ -51,15 +52,16 @@ class View:
         if self.source is not None:
             return []
         changes = self._become(records, 0)
-        # Leave the revision at 0 to force a snapshot, because the cache may omit unhealthy
-        # instances.
+        # Leave the revision at 0 so that the next watch starts with a full snapshot. The cached
+        # records may be incomplete, because they can omit unhealthy instances.
         self.cluster, self.source = cluster, source
         return changes
 
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
         """Apply a snapshot, and return the resulting changes."""
         if cluster == self.cluster and revision < self.revision:
-            # This node lags behind the previous node. Ignore the snapshot, and let it catch up.
+            # The snapshot is older than the view, because this node lags behind the node that the
+            # client used before. Keep the newer records until this node catches up.
             self.source = "follower"
             return []
         fresh = {_key(record) for record in records}
@@ -106,7 +108,10 @@ class View:
             self.source = "cache"
 
     def lapse(self) -> list[Change]:
-        """Remove the retained instances that did not register again, and return the changes."""
+        """Remove the instances in ``held``, and return the resulting changes.
+
+        These instances were not registered again after the registry lost its data.
+        """
         gone = [key for key in self.records if key in self.held]
         self.held = set()
         return [_down(self.records.pop(key), self.revision) for key in gone]

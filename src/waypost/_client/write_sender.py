@@ -118,7 +118,7 @@ class WriteWindow(Generic[_T]):
         del self._in_flight[batch.id]
 
     def forget(self, is_wanted: Callable[[_T], bool]) -> None:
-        """Drop the queued commands and whole batches that no caller is waiting for."""
+        """Drop queued commands and in-flight batches for which no caller is waiting anymore."""
         self._waiting = [each for each in self._waiting if is_wanted(each[1])]
         for batch in self.in_flight:
             if not any(map(is_wanted, batch.tags)):
@@ -188,15 +188,15 @@ class WriteSender:
         future = self.enqueue(command)
         try:
             async with asyncio.timeout_at(deadline):
-                # Shield the future, because ``forget`` drops canceled writes, and the error below
-                # depends on the state of this write.
+                # Shield the future so that a timeout does not cancel it yet. A canceled write may
+                # be dropped from the window, but ``_why_not`` needs it to build the error.
                 return await asyncio.shield(future)
         except TimeoutError:
             raise self._why_not(future, timeout_s) from None
         finally:
             if future.cancel():
                 self._window.forget(_is_pending)
-                self._flush_soon()  # The window may have room now.
+                self._flush_soon()  # Dropping the write may have made room for queued commands.
 
     def close(self) -> None:
         """Stop sending, and fail all pending commands."""
