@@ -48,11 +48,11 @@ Revision = int
 """The log index of a change. Revisions increase across all services, and watches resume from them.
 """
 Attachment = NewType("Attachment", int)
-"""A number assigned each time a session attaches to a connection.
+"""A fencing token that is assigned each time a session is attached to a connection.
 
-The latest attachment fences off all earlier attachments. Only compare attachments of the same
-session. They are allocated like incarnations, so they can exceed the revision when one write
-registers many instances.
+A higher number invalidates all earlier attachments of the same session. Numbers from different
+sessions are not comparable. The numbers are allocated in the same way as incarnations, so they can
+exceed the current revision after one write has registered many instances.
 """
 
 Health = Literal["starting", "passing", "warning", "critical", "draining"]
@@ -74,35 +74,57 @@ META_PAIRS_MAX = 64
 META_VALUE_CHARS_MAX = 512
 """The maximum length of a metadata value. Consul has the same limit."""
 NOTES_KEY = "consul"
-"""The ``meta`` key for Consul fields that ``Instance`` lacks. It is exempt from the limits."""
+"""The ``meta`` key that stores Consul fields that have no equivalent in ``Instance``.
+
+The size limits for metadata do not apply to this key.
+"""
 NACOS_NAME_KEY = "nacos.service"
-"""The ``meta`` key for the Nacos service name. If present, only the total size is limited."""
+"""The ``meta`` key that stores the Nacos service name.
+
+If an instance has this key, only the total size of its metadata is limited.
+"""
 NACOS_ALIAS_KEY = "nacos.alias"
 """The ``meta`` key for a second service name under which Nacos clients find the instance."""
 NACOS_META_CHARS_MAX = META_PAIRS_MAX * META_VALUE_CHARS_MAX
-"""The total metadata size of a Nacos instance, which matches the limits for other instances."""
+"""The maximum total metadata size of a Nacos instance.
+
+It equals the combined size of the metadata values that any other instance may have.
+"""
 SITE_KEY = "waypost-site"
 """The ``meta`` key that holds the site name of an instance from another site."""
 AS_OF_KEY = "waypost-site-as-of"
-"""The ``meta`` key for the last contact with a disconnected site, in Unix milliseconds."""
+"""The ``meta`` key that is set on an instance from another site while that site is unreachable.
+
+Its value is the Unix time of the last contact with the site, in milliseconds.
+"""
 AT_SITE = "\0"
 """The separator that joins a service name and a site name. Service names cannot contain it."""
 WEIGHT_MAX = 65_535
 """The largest weight, which fits the 16-bit weight field of a DNS SRV record."""
 WHY_CHARS_MAX = 512
-"""The maximum length of a health reason. It is short because every watcher receives it."""
+"""The maximum length of the reason for a health state.
+
+The limit is low because the reason is sent to every watcher.
+"""
 TTL_MS_MIN = 500
-"""The shortest lease. With less, an ordinary pause or a lost packet would evict an instance."""
+"""The shortest lease. With a shorter one, a brief pause or a lost packet could evict an instance.
+"""
 TTL_MS_MAX = 24 * 3600 * 1000
 """The longest lease. An instance that needs more should be registered as permanent."""
 TTL_MS_DEFAULT = 10_000
 """The default lease. It outlasts brief stalls, but removes a hung provider within seconds."""
 GRACE_MS_DEFAULT = 2_000
-"""The default time that a session survives a broken connection, which is enough to fail over."""
+"""The default grace period, for which a session survives after its connection breaks.
+
+It gives the client enough time to reconnect to another node.
+"""
 INSTANCES_PER_SERVICE_MAX = 100_000
-"""The maximum number of instances per service, which stops a runaway provider."""
+"""The maximum number of instances per service. It protects the registry from a faulty provider."""
 NO_PORT = 1
-"""The port stored for an instance that has none. Port 1 belongs to the obsolete tcpmux service."""
+"""The placeholder port for an instance that was registered without a port.
+
+Port 1 belongs to the obsolete tcpmux protocol, so real services do not use it.
+"""
 
 _LABEL = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd]")
@@ -315,7 +337,7 @@ def validate_service(name: str) -> ServiceName:
 
 
 def registered_name(records: Iterable[Record]) -> str:
-    """Return the spelling of the service name that the oldest instance registered.
+    """Return the service name as it was spelled when the oldest instance was registered.
 
     The result is "" if that instance used the canonical name.
     """

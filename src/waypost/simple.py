@@ -57,7 +57,9 @@ log = logging.getLogger("waypost.client")
 
 PORTS: Final = {"http": 80, "https": 443}
 CHOSEN_MAX: Final = 4096
-"""The number of picked providers that a consumer remembers. It bounds memory as providers change.
+"""The maximum number of provider URLs that a consumer remembers from ``get_service_url``.
+
+The limit bounds memory use as providers come and go.
 """
 SCHEME: Final = "scheme"
 """The metadata key for the scheme of a provider's URL."""
@@ -138,7 +140,8 @@ class ServiceRegistry:
             self._embedded = _start_embedded()
             self.address = self._embedded.server.native_address
             atexit.register(self.close)
-        # An embedded registry's data ends with the process, so don't cache it on disk.
+        # Don't cache an embedded registry's data on disk, because the registry exits with this
+        # process.
         self._client = connect(
             self.address or None, timeout=timeout, cache_dir=None if embedded else "auto"
         ).blocking()
@@ -433,16 +436,19 @@ class _Http:
 
 
 class _Choice(NamedTuple):
-    """The provider that ``get_service_url`` last returned for an origin."""
+    """The provider that ``get_service_url`` last returned for a URL origin (scheme and address)."""
 
     service: LiveService
     endpoint: Endpoint
     is_ambiguous: bool
-    """Whether the origin was also returned for another service."""
+    """Whether a provider of another service has the same URL origin."""
 
 
 class _ProviderCall(SyncCall["httpx2.Response"]):
-    """A request that starts at the chosen provider, under the retry rules of the integrations."""
+    """An HTTP request that is first sent to the chosen provider, and may be retried on others.
+
+    It follows the same retry rules as the client integrations.
+    """
 
     status_field = "status_code"
 
@@ -482,8 +488,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
 
     def classify(self, error: Exception) -> FailureKind:
         failure = classify_httpx_error(self._library, error)
-        # The failed connection may be that of a redirect, after the provider has processed the
-        # request.
+        # With redirects, the connection error may have occurred after the provider processed the
+        # request and redirected it. Treat the request as already sent.
         if failure == "connect" and self._options.get("follow_redirects"):
             return "reset"
         return failure
@@ -543,7 +549,8 @@ class ServiceConsumer:
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName = policy
         self._chosen: dict[str, _Choice] = {}
-        # Disable hedging, which in blocking code aborts a slow request before the user's timeout.
+        # Disable hedging. In blocking code, hedging aborts a slow request to try another provider,
+        # which would cut the request short before the caller's own timeout expires.
         self._router = router_of(Balancer(hedge=math.inf))
         self._http = _Http()
         self._lock = threading.Lock()

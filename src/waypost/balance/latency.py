@@ -4,22 +4,24 @@ Each response time is divided by the pool's current average, so a pool-wide slow
 database, penalizes no instance. Each instance keeps a moving average of these ratios with a
 half-life of 6.9 s. Because old samples decay, a slow instance is eventually tried again.
 
-No single call is decisive, because many instances are slow once. An instance's first response is
-ignored, and later responses count as at most ``SLOWEST`` times the average. A failure also counts
-as ``SLOWEST``, so that failing fast does not look fast. A second consecutive failure immediately
-sets the ratio to ``PENALTY``, which takes the instance out of use. It is tried again after about
-half a minute, or, if all instances failed together, as soon as one of them recovers. Overlapping
-calls do not count as consecutive failures, because one glitch may have caused both.
+A single call has limited influence, because any instance can be slow once. An instance's first
+response is ignored, and later responses count as at most ``SLOWEST`` times the average. A failure
+also counts as ``SLOWEST``, so that an instance that fails quickly does not appear fast. A second
+consecutive failure immediately sets the ratio to ``PENALTY``, which stops traffic to the instance.
+The instance is tried again after about half a minute. If all instances failed together, they are
+tried again as soon as one of them recovers. Overlapping calls do not count as consecutive failures,
+because one glitch may have caused both.
 
-An abandoned call only gives a lower bound for the response time. Abandoned calls count as a failure
-once their total duration without a response exceeds ``PATIENCE`` times the average, and are ignored
-before that.
+If the caller abandons a call, the time that it waited is only a lower bound for the response time.
+Abandoned calls are ignored until their total duration without a response exceeds ``PATIENCE`` times
+the average, and then count as one failure.
 
-All averages decay by the same factor, so they never need to be updated for a comparison. It is
+All averages decay at the same rate, so they can be compared without applying the decay first. It is
 enough to compare ``cost = average * exp(t / TAU)``, where ``t`` is the time of the last sample.
-``t`` is measured from an origin that moves before the exponential overflows. It advances by at most
-``SILENCE_NS_MAX`` between calls. An idle night therefore makes no instance look faster, and a
-low-traffic consumer does not waste most of its calls on a hung instance.
+``t`` is measured from an origin that is moved forward before the exponential can overflow. The
+clock for ``t`` advances by at most ``SILENCE_NS_MAX`` between calls. Estimates therefore survive
+long idle periods, and a consumer that makes few calls does not keep forgetting that an instance
+hangs.
 
 Sources: the EWMA balancers of Finagle and Linkerd (the 10 s time constant and the failure penalty),
 and Cormode, Shkapenyuk, Srivastava and Xu, Forward Decay (ICDE 2009). Normalizing by the pool's
@@ -34,24 +36,43 @@ from waypost.balance.endpoint import Endpoint
 TAU_NS = 10_000_000_000
 """The time constant of the decay. Finagle and Linkerd also use 10 s."""
 ALIKE = 2.0
-"""The factor within which two estimates count as equal, because smaller differences are noise."""
-PATIENCE = 2.0
-"""The total wait of abandoned calls, in average response times, that counts as a failure.
+"""Two latency estimates are treated as equal if they differ by at most this factor.
 
-Like ``ALIKE``, it treats anything within a factor of two as normal.
+Smaller differences are usually measurement noise.
+"""
+PATIENCE = 2.0
+"""The threshold at which abandoned calls count as a failure, as a multiple of the average latency.
+
+The threshold applies to the total time that the callers waited. As with ``ALIKE``, anything up to
+twice the average is considered normal.
 """
 SLOWEST = 8.0
-"""The cap on the ratio of one response, so that a single pause cannot dominate an estimate."""
+"""The most that one response can count, as a multiple of the pool's average response time.
+
+The cap keeps a single pause from dominating an instance's estimate.
+"""
 PENALTY = 50.0
-"""The ratio after two consecutive failures. It decays to ``ALIKE`` in about half a minute."""
+"""The relative latency that is assigned to an instance after two consecutive failures.
+
+It decays to ``ALIKE`` in about half a minute, after which the instance is tried again.
+"""
 USUAL_STEP = 1 / 8
 """The weight of one response in the pool's average. TCP smooths round-trip times the same way."""
 SILENCE_NS_MAX = 1_000_000_000
-"""The most that the decay clock advances between calls, so that idle time preserves estimates."""
+"""The maximum time by which the decay clock advances between two calls.
+
+The limit keeps the estimates from decaying away while the consumer is idle.
+"""
 ORIGIN_AGE_MAX_NS = 300 * TAU_NS
-"""The age at which the origin moves. exp(300) is about 1e130, which is far from overflowing."""
+"""How far the decay clock may advance before its origin is reset and the costs are rescaled.
+
+Costs grow by a factor of exp(300), or about 1e130, in this time, so they cannot overflow a float.
+"""
 COST_MIN = 1e-300
-"""The lowest cost. It prevents an underflow to 0, which would hide an instance's calls in flight.
+"""The lower bound for a cost, which prevents an underflow to 0.
+
+Costs are multiplied by the number of calls in flight, so a cost of 0 would make a busy instance
+appear idle.
 """
 
 
@@ -127,7 +148,11 @@ class Latency:
         return True
 
     def _trust(self, endpoint: Endpoint) -> None:
-        """Record a success, and reset the instances that failed during the same outage."""
+        """Record a successful call.
+
+        If the instance has just recovered, also clear the penalty of other instances that failed
+        during the same outage.
+        """
         if endpoint.is_out:
             self._forget(endpoint)
             for one in self._endpoints:

@@ -4,12 +4,13 @@ The expected response time is ``estimate * (in_flight + 1)``. If the two estimat
 instance with fewer calls in flight wins. Otherwise, measurement noise could send all calls to one
 of two identical replicas.
 
-Sampling two instances limits each instance to twice its fair share. Always choosing the best
-instance would make all consumers rush to it, and an instance that fails within a millisecond can
-look like the best.
+Sampling two instances limits each instance to twice its fair share of calls. Always choosing the
+best instance would send the traffic of all consumers to it, even though a broken instance that
+fails within a millisecond can appear to be the best.
 
-The two samples are distinct, or else the busier of two instances would be picked a quarter of the
-time. A tie goes to the first sample, which is random too.
+The two sampled instances are distinct. If they could be the same, a pool of two instances would
+pick the busier one a quarter of the time. In a tie, the first sampled instance wins, which is also
+a random choice.
 
 These properties assume uniform sampling. If traffic shares or load weights differ, sampling is
 weighted by them, and the two samples may be the same instance. Registered weights have no effect,

@@ -19,11 +19,19 @@ from typing import Final
 from waypost.model import InstanceId, LoadReport
 
 REPORT_S: Final = 0.05
-"""The shortest interval between load reports and weight updates. Stale weights cause herding."""
+"""The shortest interval between load reports, and between weight updates.
+
+It is short because stale weights make all consumers send their calls to the same instances.
+"""
 LIGHTEST: Final = 0.003
-"""The lowest weight. It is above 0 so that a slow instance gets enough calls to show recovery."""
+"""The lowest weight.
+
+It is above 0 so that a slow instance still receives a few calls, which reveal when it has
+recovered.
+"""
 _DECAY: Final = 0.95
-"""The fraction of the totals that is retained each round, so that they cover about 20 rounds."""
+"""The factor by which the totals decay at each weight update, so that they span about 20 updates.
+"""
 _SPEED_EXPONENT: Final = 8
 """How sharply slow responses reduce a weight. It was tuned with ``benchmarks/balancing``."""
 _QUEUE_EXPONENT: Final = 1.5
@@ -31,11 +39,20 @@ _QUEUE_EXPONENT: Final = 1.5
 _ALIKE_S: Final = 0.003
 """An offset added to response times, so that differences of a millisecond or so are ignored."""
 _FAILURE: Final = 8
-"""The number of typical response times charged for a failure, so that failing fast looks slow."""
+"""Each failure counts as this many typical response times.
+
+Without this penalty, an instance that fails quickly would appear fast.
+"""
 _ROUNDS_OPEN: Final = 4
-"""How many rounds a count of open requests stays valid, which bridges a few late reports."""
+"""The number of weight updates for which a reported count of open requests stays valid.
+
+This tolerates reports that arrive a little late.
+"""
 _ROUNDS_SILENT: Final = 200
-"""The number of rounds without a report after which an instance's decayed totals are dropped."""
+"""The number of weight updates without a report after which an instance is forgotten.
+
+By then, its totals have decayed to almost zero.
+"""
 _PROCESSES_MAX: Final = 256
 """The number of processes tracked per instance. It bounds memory as workers are replaced."""
 
@@ -47,7 +64,7 @@ class _Sums:
         self.completed = self.failed = self.open_s = self.open = 0.0
         self.round = 0
         self.by_process: dict[int, tuple[int, float]] = {}
-        """The round of each process's last report, and its number of open requests."""
+        """For each process, the update number of its last report and its count of open requests."""
 
 
 class LoadWeights:
@@ -71,7 +88,7 @@ class LoadWeights:
         sums.by_process[load.process] = self._round, load.open
 
     def take(self) -> dict[InstanceId, float]:
-        """End the round, and return the weights that are clearly below the normal weight of 1."""
+        """Compute the weights and decay the totals. Return only weights that are well below 1."""
         now = self._round = self._round + 1
         self._sums = {name: s for name, s in self._sums.items() if now - s.round < _ROUNDS_SILENT}
         if not self._sums:

@@ -14,20 +14,25 @@ from typing import Final
 from waypost.balance.endpoint import Endpoint
 
 EJECTED_NS: Final = 20_000_000_000
-"""The duration of a first ejection, close to Envoy's 30 s. It doubles with each repeat."""
+"""The duration of an instance's first ejection, which is close to Envoy's default of 30 s.
+
+The duration doubles each time that the instance is ejected again.
+"""
 EJECTED_NS_MAX: Final = 300_000_000_000
 """The longest ejection, which matches Envoy's default of 300 s."""
 _FORGIVEN_NS: Final = 30_000_000_000
-"""How long an instance must behave after returning for its ejection time to be reset.
+"""How long after an ejection ends the instance's ejection duration is reset to ``EJECTED_NS``.
 
-This is longer than the slow start, so the instance has to handle its full share of calls.
+This is longer than the slow start period, so the instance must first handle its full share of calls
+without being ejected again.
 """
 _STEP: Final = 1 / 32
 """The weight of one call in the failure rate, so that a few failures cannot cause an ejection."""
 _UNLIKELY: Final = 1e-4
-"""The probability below which a run of failures is not attributed to chance.
+"""The significance level for ejecting an instance after consecutive failures.
 
-It is small because the test runs after every failure.
+An instance is ejected if its peers' failure rate would produce such a streak with less than this
+probability. The value is small because the test is repeated after every failure.
 """
 _FAILING: Final = 0.2
 """The failure rate that an outlier must exceed, so that occasional errors are tolerated."""
@@ -64,8 +69,8 @@ def why_failing(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
     if not others or median_low(each.failures for each in others):
         return ""
     usual = median_low(each.failure_rate for each in others)
-    # One glitch can fail several overlapping calls. ``is_out`` proves that two calls were
-    # sequential.
+    # One glitch can fail several concurrent calls, so require five failures by default. Two are
+    # enough if the calls did not overlap (``is_out``) or the instance was ejected before.
     enough = 2 if endpoint.is_out or endpoint.ejected_ns else 5
     if endpoint.failures >= enough and usual**endpoint.failures < _UNLIKELY:
         return f"it failed {endpoint.failures} calls in a row"
@@ -80,8 +85,8 @@ def why_failing(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
 def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
     """Return the reason to eject an instance for slowness, or "" if there is none.
 
-    Two consecutive samples must be slow, so that a pool-wide slowdown has time to show in the
-    peers.
+    The instance must be slow in two consecutive samples. If the whole pool has slowed down, this
+    gives the other instances time to record slow responses too.
     """
     own_ns, was_slow = endpoint.typical_ns, endpoint.is_slow
     endpoint.is_slow = False
@@ -99,13 +104,18 @@ def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
 
 
 def eject(endpoint: Endpoint, why: str, now_ns: int, jitter: float) -> None:
-    """Eject an instance. ``jitter``, from 0 to 1, keeps consumers from returning in lockstep."""
+    """Eject an instance.
+
+    ``jitter`` is a random number from 0 to 1 that lengthens the ejection slightly, so that
+    consumers do not all resume calling the instance at the same time.
+    """
     if now_ns - endpoint.returns_ns > _FORGIVEN_NS:
         endpoint.ejected_ns = 0
     endpoint.ejected_ns = min(2 * endpoint.ejected_ns or EJECTED_NS, EJECTED_NS_MAX)
     endpoint.returns_ns = endpoint.joined_ns = now_ns + int(endpoint.ejected_ns * (1 + jitter / 4))
     endpoint.why_ejected = why
-    endpoint.failure_rate = 0.0  # Otherwise it would return looking worse than its peers.
+    # Reset the failure rate, or old failures would count against the instance when it returns.
+    endpoint.failure_rate = 0.0
 
 
 def pardon(endpoints: Sequence[Endpoint], now_ns: int) -> None:

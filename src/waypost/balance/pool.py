@@ -38,9 +38,10 @@ DEFAULT_POLICY: PolicyName = "least_response_time"
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long load weights stay valid without an update, so that stale weights do not persist."""
 KNOWN_S = 0.03
-"""How long after a fast response further fast responses may skip measurement.
+"""The response time below which a call counts as fast, and how long measuring then pauses.
 
-They would barely change the estimates, and skipping them makes calls cheaper.
+After a fast, successful call, further fast calls to the same instance are not recorded for this
+long. They would barely change the estimates, and skipping them reduces the overhead per call.
 """
 SCANNED_MAX = 64
 """The largest pool that a retry scans in full. Larger pools are sampled to keep retries cheap."""
@@ -131,7 +132,8 @@ class Pool:
         if self._panics and 2 * len(critical) > len(self._expected):
             self.endpoints = tuple(self._expected)
         now_ns = self._clock()
-        # Skip slow start if this consumer is new or idle, because all instances are new to it.
+        # Apply slow start only if this consumer has been making calls for a while. A new or idle
+        # consumer cannot distinguish instances that just started from established instances.
         began_ns = NEVER if self._began_ns is None else self._began_ns
         if began_ns < now_ns - SLOW_START_NS < self._latency.last_contact_ns:
             for endpoint in set(self.endpoints) - before:

@@ -16,9 +16,13 @@ SLOW_START_NS: Final = 10_000_000_000
 _SLOW_START_STEPS: Final = 10
 """The number of steps in a slow start. There are few, because each step rebuilds the policy."""
 _OVERPROVISIONING: Final = 1.4
-"""Envoy's default factor. A zone keeps all calls while 1 / 1.4 of its instances are usable."""
+"""The overprovisioning factor for zone preference, which is Envoy's default.
+
+All calls stay in the preferred zone as long as at least 1 / 1.4, or about 71%, of its instances are
+usable.
+"""
 _TICKETS_MAX: Final = 16_384
-"""The size limit of a lottery table, because a larger table causes more CPU cache misses."""
+"""The maximum size of the table that ``lottery`` builds. Larger tables cause more cache misses."""
 NEVER: Final = 1 << 63
 """A time that the nanosecond clock never reaches."""
 
@@ -31,7 +35,8 @@ def assign_shares(
     ``expected`` lists all instances that should be serving, whether or not they are healthy.
     """
     due_ns = NEVER
-    # Apply the panic threshold, so that ejections leave at least half of the expected instances.
+    # Limit the number of ejections, so that at least half of the expected instances keep receiving
+    # calls. Envoy calls this the panic threshold.
     room = len(candidates) - (len(expected) + 1) // 2
     for endpoint in candidates:
         endpoint.share, endpoint.why = 1.0, ""
@@ -53,7 +58,9 @@ def assign_shares(
             endpoint.joined_ns = None
     usable = [endpoint for endpoint in candidates if endpoint.share]
     if 2 * sum(endpoint.share < 1 for endpoint in usable) > len(usable):
-        for endpoint in usable:  # The few warm instances could not handle all of the traffic.
+        # Most instances are still in slow start, and the few others could not handle all of the
+        # traffic. Give every instance its full share.
+        for endpoint in usable:
             endpoint.share, endpoint.why = 1.0, ""
     if zone:
         _prefer_zone(usable, sum(each.instance.zone == zone for each in expected), zone)

@@ -31,13 +31,18 @@ from waypost.balance.endpoint import Endpoint
 from waypost.balance.policy import Rng
 
 SLOTS_MIN = 256
-"""The minimum length of a rounded schedule, which keeps each rounding error below 0.4% of traffic.
+"""The minimum length of a schedule whose weights have to be rounded.
+
+With this many slots, each instance's rounding error is below 0.4% of the total traffic.
 """
 SLOTS_MAX = 16_384
 """The maximum length of a schedule in most pools. Each slot takes about a microsecond to compute.
 """
 SLOTS_OF_LIGHTEST = 8
-"""The target slot count of the lightest instance, which limits its rounding error to 1/8."""
+"""The desired number of slots for the instance with the lowest weight.
+
+This limits the rounding error of that instance to one eighth of its share.
+"""
 
 
 class Weighted:
@@ -99,8 +104,8 @@ def lay_out(shares: Sequence[int]) -> list[int]:
     """Return a schedule in which each index i appears ``shares[i]`` times, evenly spaced."""
     count = len(shares)
     period = sum(shares)
-    # Pack each job's deadline and owner into one integer, which compares quickly and breaks ties by
-    # list order.
+    # Encode each pick's deadline and instance index as one integer. Integers compare faster than
+    # tuples, and the lower index wins if two deadlines are equal.
     opening: list[list[int]] = [[] for _ in range(period)]
     for owner, share in enumerate(shares):
         for j in range(share):
@@ -125,7 +130,9 @@ def _whole(weights: Sequence[float | None]) -> list[int]:
     if not known:
         return [1] * len(weights)
     denominator = lcm(*(below for _, below in known))
-    mean = sum(above * (denominator // below) for above, below in known)  # Scaled by len(known).
+    # This is the mean multiplied by len(known), which avoids a division. The known weights are
+    # scaled by the same factor below.
+    mean = sum(above * (denominator // below) for above, below in known)
     whole = [
         mean if ratio is None else ratio[0] * (denominator // ratio[1]) * len(known)
         for ratio in ratios

@@ -59,7 +59,8 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
                 or request.method not in IDEMPOTENT_METHODS
             ):
                 raise
-            # Change the exception type, or aiohttp would retry the whole call itself.
+            # Raise a different exception type. aiohttp retries idempotent requests after the
+            # original errors, which would repeat all of the attempts.
             raise aiohttp.ClientConnectionError(
                 f"The connection to {host} failed: {error}"
             ) from error
@@ -84,14 +85,17 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             or router.may_repeat(request.method, url.path, request.headers)
         )
         super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
-        total_s = request.session.timeout.total  # Middlewares cannot see per-request timeouts.
+        # Use the session's timeout, because aiohttp does not expose per-request timeouts to
+        # middleware.
+        total_s = request.session.timeout.total
         if total_s and total_s / 2 < self._hedge_s < inf:
             self._hedge_s = total_s / 2
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
             return await self._send_within(endpoint, limit_s)
-        # Copy the request for later attempts, because a hedge runs concurrently with the first.
+        # Copy the request for every attempt after the first, because a hedged attempt runs while
+        # the first attempt is still using the original.
         request = self._request if len(self.tried) == 1 else copy.copy(self._request)
         instance = endpoint.record.instance
         url = self._url
@@ -147,7 +151,9 @@ async def _read_ahead(response: ClientResponse) -> None:
         if (error := body.exception()) is not None:
             raise error
         with response._timer:  # pyright: ignore[reportPrivateUsage]
-            await body.wait_eof()  # Unlike read(), this ignores the total timeout by itself.
+            # Unlike read(), wait_eof() does not apply the total timeout, so it needs the timer
+            # above.
+            await body.wait_eof()
     except BaseException:
         response.close()
         raise

@@ -14,7 +14,10 @@ from waypost.integrations._options import HookOptions
 __all__ = ["HookOptions", "registered"]
 
 DISCARD_PORT: Final = 9
-"""The placeholder port of a worker, which does not listen. Port 9 is the discard service."""
+"""The port to register for a Celery worker, which does not listen on any port.
+
+Port 9 belongs to the Discard Protocol, so it is a harmless placeholder.
+"""
 _App = TypeVar("_App")
 
 

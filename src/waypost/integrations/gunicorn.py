@@ -56,7 +56,9 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
-        if has_green_threads():  # Greenlets survive a fork, so every worker would register.
+        # Under gevent, the registration thread is a greenlet, which survives a fork. Every worker
+        # would then inherit it and register the server again.
+        if has_green_threads():
             raise Invalid(
                 "The when_ready hook cannot run in a gunicorn master that gevent has patched. "
                 "Patch only in the workers and omit --preload, or use 'waypost register -- "
@@ -82,9 +84,13 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             has_worker[0] = 1
 
         def load(load_app: Callable[[], Any] = server.app.wsgi) -> Any:
-            """Load and wrap the application. Every worker class calls this, even after a reload."""
+            """Load the application, and wrap it to measure its load.
+
+            All gunicorn worker types call this function, including after a configuration reload.
+            """
             app = load_app()
-            if server.pid == os.getpid():  # With preload_app, the master loads the application.
+            # With preload_app, this also runs in the master, which serves no requests.
+            if server.pid == os.getpid():
                 return app
             is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
             if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":

@@ -43,7 +43,10 @@ from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
 __all__ = ["AsyncTransport", "TransportOptions", "server"]
 
 HINTS_LAST_S: Final = 30.0
-"""How long tool hints are cached. They only change with a deployment, so relisting can be rare."""
+"""How long a server's tool hints are cached.
+
+Hints only change when the server is redeployed, so they rarely need to be fetched again.
+"""
 
 
 @asynccontextmanager
@@ -82,9 +85,14 @@ class _McpServer:
     def __init__(self) -> None:
         self.sessions: dict[str, Endpoint] = {}
         self.wants_address = False
-        """Whether the server rejects the service name in ``Host``, as SDK servers do by default."""
+        """Whether the ``Host`` header must contain the instance's address instead of the service
+        name.
+
+        By default, servers that are built with the MCP SDK reject unknown host names.
+        """
         self.methods: dict[str, str] = {}
-        """The HTTP method whose retry rules apply to each tool, derived from the tool's hints."""
+        """For each tool, the HTTP method whose retry rules apply to it, based on the tool's hints.
+        """
         self.hints_end_s = 0.0
         self.listing = asyncio.Lock()
 
@@ -195,13 +203,18 @@ class _McpCall(AsyncHttpxCall):
         return pool, sent
 
     def reads_ahead(self, response: Any) -> bool:
-        """Return True except for event streams, because a truncated body would crash the client."""
+        """Return True unless the response is an event stream.
+
+        Other bodies are read in full here, because a truncated body would crash the SDK's client.
+        """
         return not response.headers.get("content-type", "").startswith("text/event-stream")
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         had_address = self._known.wants_address
         response = await super().send(endpoint, limit_s)
-        if response.status_code == 421:  # The request was not processed (RFC 9110, 15.5.20).
+        # The server rejected the Host header without processing the request (RFC 9110, section
+        # 15.5.20), so it is safe to resend the request with the other form of the header.
+        if response.status_code == 421:
             self._known.wants_address = not had_address
             await response.aclose()
             response = await super().send(endpoint, limit_s)
@@ -215,7 +228,10 @@ class _McpCall(AsyncHttpxCall):
 
 
 class _Events(httpx2.AsyncByteStream):
-    """An event stream that buffers its first message, so that earlier failures can be retried."""
+    """An event stream that is buffered until its first message arrives.
+
+    If the stream fails before then, the caller has seen nothing and the request can be retried.
+    """
 
     def __init__(self, stream: httpx2.AsyncByteStream) -> None:
         self._stream, self._chunks, self._begun = stream, aiter(stream), bytearray()

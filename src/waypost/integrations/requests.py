@@ -117,7 +117,8 @@ class Adapter(HTTPAdapter):
         finally:
             if not has_own_host:  # Don't let a redirect carry this header to another host.
                 del request.headers["Host"]
-        response.connection = self  # Digest authentication resends through this attribute.
+        # Digest authentication uses this attribute to resend the request.
+        response.connection = self
         return response
 
     def close(self) -> None:
@@ -155,7 +156,8 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         options: Mapping[str, Any],
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
-        # A shortened timeout would apply to the body too.
+        # Don't hedge a streaming request. Hedging shortens the read timeout, which would then also
+        # apply while the caller reads the body.
         self.may_cut_short = not options["stream"]
         super().__init__(router, route, request.method or "", path, request.headers, request.body)
 

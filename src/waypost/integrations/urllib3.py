@@ -117,7 +117,9 @@ class PoolManager(urllib3.PoolManager):
         route = self._router.find(host) if host and port is None else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
-        self._instance_pools.take_unused()  # Pools close their connections when garbage collected.
+        # Drop the pools of removed instances. urllib3 closes their connections on garbage
+        # collection.
+        self._instance_pools.take_unused()
         return _ServicePool(
             self, self._router, self._instance_pools, self._options, route, scheme, host
         )
@@ -129,7 +131,10 @@ class PoolManager(urllib3.PoolManager):
 
 
 class _ServicePool(HTTPConnectionPool):
-    """A stand-in for a host's connection pool, so that redirects keep using the service name."""
+    """A connection pool that represents a whole service and forwards requests to its instances.
+
+    urllib3 only sees the service name as the host, so redirects keep using that name.
+    """
 
     def __init__(
         self,

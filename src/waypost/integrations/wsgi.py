@@ -53,8 +53,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     stop_signal = StopSignal(lambda: registration.stop(drain=True))
     stop_signal.hold_hypercorn()
     if threading.current_thread() is threading.main_thread() and hasattr(signal, "SIGURG"):
-        # The server installs its SIGTERM handler later, and by then only a signal can run our code
-        # on the main thread. SIGURG is ignored by default, and the Go runtime uses it similarly.
+        # The server installs its SIGTERM handler after this function returns, and only the main
+        # thread can replace that handler. The background thread therefore sends SIGURG to make the
+        # main thread do so. SIGURG is safe to use because it is ignored by default.
         signal.signal(signal.SIGURG, lambda _, __: stop_signal.hold())
         registration.on_look = lambda: (
             None if stop_signal.is_held else signal_main_thread(signal.SIGURG)

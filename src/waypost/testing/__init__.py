@@ -52,7 +52,8 @@ def registry() -> "RegistryContext":
     return RegistryContext()
 
 
-if not TYPE_CHECKING:  # Type checkers would accept any name if they saw __getattr__.
+# Hide __getattr__ from type checkers, or they would accept any attribute name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name not in __all__:

@@ -31,7 +31,10 @@ RESPONSE_TIMEOUT_S: Final = 0.5
 Local clients respond within milliseconds, so this leaves a wide margin for a busy machine.
 """
 _TURNS: Final = 50
-"""The number of loop iterations to poll before sleeping. Most clients respond within these."""
+"""The number of event loop iterations to poll for a response before sleeping between polls.
+
+Most clients respond within this many iterations.
+"""
 
 
 class FakeClock:
@@ -89,7 +92,7 @@ class RegistryController:
         """Stop the node's periodic ticks, so that only ``advance`` drives its timers."""
         self._node.ticker.stop()
 
-    # Time
+    # Advancing the clock
 
     async def advance(self, seconds: float) -> None:
         """Advance the registry's clock, and wait until clients have applied the resulting changes.
@@ -167,7 +170,7 @@ class RegistryController:
         while self._node.replica.waiting_commands:  # noqa: ASYNC110 - in memory, a turn or two
             await asyncio.sleep(0)
 
-    # Failures
+    # Simulating failures
 
     async def silence(self, provider: Provider) -> None:
         """Simulate a hung provider by dropping its traffic without closing its connection.

@@ -55,7 +55,8 @@ class _Acknowledger(asyncio.Protocol):
         try:
             for frame in self._reader.feed(data):
                 self._respond(*frame)
-        except (ProtocolViolation, msgspec.MsgspecError):  # The partition began mid-frame.
+        # The connection was partitioned in the middle of a frame, so the rest cannot be parsed.
+        except (ProtocolViolation, msgspec.MsgspecError):
             self._reader = None
 
     def _respond(self, kind: int, frame_id: int, body: bytes) -> None:

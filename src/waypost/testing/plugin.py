@@ -40,13 +40,16 @@ def waypost_registry(
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))
-        close_shared_clients()  # A module-level HTTP client may have used another registry.
+        # Discard shared registry clients, which may still be connected to an earlier test's
+        # registry.
+        close_shared_clients()
         yield temporary
         close_shared_clients()
 
 
-# A plain fixture works with every async plugin and mode, whereas pytest-asyncio and anyio each need
-# async fixtures declared in their own way. The registry has its own thread, and needs no loop.
+# This is deliberately a synchronous fixture. pytest-asyncio and anyio declare async fixtures in
+# different ways, but a synchronous fixture works with both. The registry runs on its own thread, so
+# it does not need the test's event loop.
 @pytest.fixture
 def waypost_async_registry(waypost_registry: "TemporaryRegistry") -> "AsyncTemporaryRegistry":
     """Provide the registry of ``waypost_registry`` to an asyncio test.

@@ -16,7 +16,7 @@ class LoadMeter:
     def __init__(self) -> None:
         self.completed = self.failed = self._open = 0
         self._open_s = 0.0
-        """The sum of all end times minus the sum of all start times."""
+        """The sum of all request end times minus the sum of all request start times."""
         self._reported = 0, 0
         self._lock = threading.Lock()
 
@@ -34,7 +34,8 @@ class LoadMeter:
 
     def take(self, service: str, instance_id: str) -> LoadReport | None:
         """Return the load since the previous report, or None if the process was idle."""
-        # Check without the lock, because a gunicorn master must not hold it when it forks.
+        # Don't take the lock in an idle process. The gunicorn master is always idle, and if it
+        # forked while holding the lock, the new worker would deadlock.
         if not self._open and self._reported == (self.completed, self.failed):
             return None
         with self._lock:

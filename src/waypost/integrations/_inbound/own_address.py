@@ -44,21 +44,27 @@ class Listening(NamedTuple):
 
 class AddressSearch:
     def __init__(self, port: int | None) -> None:
-        """Prepare a search. An explicit ``port`` only has to be listening, and is not probed."""
+        """Prepare a search.
+
+        If ``port`` is given, a socket that listens on that port is accepted without an HTTP probe.
+        """
         self._port = port
         self._foreign_addresses: set[object] = set()
 
     def __call__(self) -> Listening | None:
-        """Search once, blocking, and return the application's address or None."""
+        """Return the application's address, or None if it is not serving yet. This call blocks."""
         if not _DESCRIPTORS.is_dir():
             return Listening("", self._port) if self._port and _accepts(self._port) else None
-        names = sorted(_listening_sockets().values(), key=str)  # All workers must agree.
+        # Sort the addresses so that all workers choose the same one.
+        names = sorted(_listening_sockets().values(), key=str)
         for found in map(Listening.at, names):
             if self._port is not None and found.port in (self._port, 0):
                 return found
         for name in names:
             if Listening.at(name).port and name not in self._foreign_addresses:
-                with suppress(TimeoutError):  # The socket listens, but does not accept yet.
+                # The server is listening but not accepting connections yet, so the next search
+                # tries again.
+                with suppress(TimeoutError):
                     for is_tls in (False, True):
                         if _is_ours(name, is_tls):
                             return Listening.at(name, is_tls)
@@ -69,7 +75,8 @@ class AddressSearch:
 def has_unaccepted_connections() -> bool:
     """Return True if a listening socket of this process has connections in its backlog.
 
-    Stopping the server would reset them, and their clients could not know that a retry is safe.
+    Stopping the server would reset those connections, and their clients would have no way to know
+    that it is safe to retry.
     """
     if not _DESCRIPTORS.is_dir():
         return False
@@ -111,7 +118,7 @@ def _is_ours(name: Any, is_tls: bool) -> bool:
             connection = stack.enter_context(socket.create_connection((host, name[1]), _PROBE_S))
             if is_tls:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-                # Our own server.
+                # Skip certificate verification, because this probe connects to the current process.
                 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
                 connection = stack.enter_context(context.wrap_socket(connection))
             connection.sendall(_PROBE)

@@ -38,7 +38,9 @@ from waypost.model import LoadReport, validate_service
 log = logging.getLogger("waypost.integrations")
 
 LOOK_S: Final = 0.05
-"""The polling interval for the port and the other workers. It adds little to startup and handover.
+"""How often to check for the server's port and for changes in the other workers.
+
+The interval is short so that polling barely delays startup or a handover between workers.
 """
 SIGNALS_APART_S: Final = 0.5
 """Workers that stop within this time of each other are assumed to be shutting down together.
@@ -46,16 +48,22 @@ SIGNALS_APART_S: Final = 0.5
 A server signals all of its workers in quick succession, so half a second is enough.
 """
 RESPONSE_TIMEOUT_S: Final = 1.5
-"""How long a stopping worker waits for the registry or another worker, so that exit stays fast."""
+"""How long a stopping worker waits for the registry or another worker to respond.
+
+The timeout is short so that an unreachable registry barely delays shutdown.
+"""
 DRAIN_S: Final = 5.0
-"""The default drain deadline. Consumers confirm within milliseconds unless they hang."""
+"""The default time limit for consumers to confirm a drain.
+
+Responsive consumers confirm within milliseconds, so the limit only matters if a consumer hangs.
+"""
 LINGER_S: Final = 0.5
 """The default time to keep serving after a drain, so that requests already sent can arrive."""
 SEARCH_S: Final = 30.0
 """How long to search for the port before logging a warning. It allows for a slow startup."""
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 registered_by_master: Final[set[str]] = set()
-"""The services that the gunicorn master registers. Hooks in the application skip them."""
+"""The services that the gunicorn master registers. The ASGI and WSGI hooks skip these services."""
 
 
 class ServerRegistration:
@@ -97,7 +105,11 @@ class ServerRegistration:
         program: asyncio.AbstractEventLoop | None = None,
         is_worker: bool = False,
     ) -> None:
-        """Register once ``find`` returns the server's address, or immediately if it is None."""
+        """Start the background thread that registers the server.
+
+        The thread polls ``find`` until it returns the server's address. If ``find`` is None, the
+        thread registers the server immediately.
+        """
         options = self._options()
         if options is None or self.is_running:
             return
@@ -113,9 +125,9 @@ class ServerRegistration:
         self._thread.start()
 
     def stop(self, *, drain: bool) -> None:
-        """Block until the instance is drained, handed over or deregistered.
+        """Block until the instance is drained, deregistered or taken over by another worker.
 
-        Set ``drain`` if the server keeps serving requests during this call.
+        Pass ``drain=True`` only if the server keeps serving requests during this call.
         """
         if self._thread is not None and self.is_running:
             if not self._stopping.is_set():
@@ -200,7 +212,10 @@ class ServerRegistration:
         return details
 
     def _leave(self, registry: Registry, found: Listening, workers: SoleWorker) -> bool:
-        """Drain or hand over the instance. Return True if another worker may take it over."""
+        """Drain the instance if all workers are stopping, or else leave it to the other workers.
+
+        Return True if the instance must stay registered so that another worker can take it over.
+        """
         is_last = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * self._drains)
         if not is_last:
             if self._registration is not None:
@@ -210,9 +225,12 @@ class ServerRegistration:
                     lambda: workers.read() != own or not workers.others_serve(), RESPONSE_TIMEOUT_S
                 )
             return True
-        if not self._drains:  # The server may be recycling this worker, as with max_requests.
+        # The server may only be restarting this worker, as gunicorn does after max_requests. Keep
+        # the instance registered for the replacement worker.
+        if not self._drains:
             return isinstance(workers, SupervisedWorker)
-        # The other workers wait here until the registrar has drained the instance.
+        # The worker that holds the registration drains the instance. The other workers wait here
+        # until it has finished.
         longest_s = self._drain_s + self._linger_s + RESPONSE_TIMEOUT_S
         if _comes_true(workers.become_registrar, longest_s) and workers.read() is not None:
             self._keep_registered(registry, found, workers)

@@ -35,7 +35,10 @@ class StopSignal:
         return self._has_begun or signal.getsignal(signal.SIGTERM) == self._installed
 
     def hold(self) -> None:
-        """Install a handler ahead of the server's handler. This requires the main thread."""
+        """Install a SIGTERM handler that drains the instance before the server's handler runs.
+
+        This has no effect unless it is called on the main thread.
+        """
         if threading.current_thread() is not threading.main_thread() or self.is_held:
             return
         theirs = signal.getsignal(signal.SIGTERM)
@@ -51,8 +54,9 @@ class StopSignal:
                 signal.raise_signal(number)
 
         if "sighandler" in name or "noop" in name:
-            # An event loop does not expose its handler, so forward SIGINT, which these servers
-            # treat the same as SIGTERM.
+            # The server registered its SIGTERM handler with the event loop, which offers no way to
+            # call that handler. After the drain, send SIGINT instead, which these servers handle in
+            # the same way.
             with suppress(RuntimeError):  # The loop may not be running yet.
                 asyncio.get_running_loop().add_signal_handler(
                     signal.SIGTERM, self._begin, signal.SIGINT
@@ -63,7 +67,10 @@ class StopSignal:
             self._installed = on_signal
 
     def hold_hypercorn(self) -> None:
-        """Patch the shutdown check that hypercorn workers look up after importing the app."""
+        """Patch hypercorn so that its workers do not shut down until the instance is drained.
+
+        The patch takes effect because workers look up the function after importing the application.
+        """
         module: Any = sys.modules.get("hypercorn.asyncio.run")
         if not hasattr(module, "check_multiprocess_shutdown_event"):
             return
@@ -95,7 +102,11 @@ _under_hypercorn: list[StopSignal] = []
 
 
 def signal_main_thread(number: int) -> None:
-    """Send a signal to the main thread, which a process-wide signal might not wake."""
+    """Send a signal directly to the main thread.
+
+    A signal sent to the whole process could be delivered to another thread, and would then not wake
+    the main thread.
+    """
     if hasattr(signal, "pthread_kill"):
         signal.pthread_kill(threading.main_thread().ident or 0, number)
     elif number:  # On Windows, 0 is not a valid signal.

@@ -22,7 +22,7 @@ import msgspec
 log = logging.getLogger("waypost.integrations")
 
 _SERVING, _REGISTRAR = 0, 1
-"""The offsets of the two bytes that serve as locks."""
+"""The file offsets of the two bytes that are used for byte-range locks."""
 _NOTE_BYTES: Final = 256
 """The fixed size of the record in the file, which fits the longest id and two integers."""
 
@@ -31,7 +31,7 @@ class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     id: str
     incarnation: int
     registrar: int
-    """The process id of the registrar."""
+    """The process id of the worker that keeps the instance registered."""
 
 
 class SoleWorker:
@@ -117,7 +117,7 @@ class SupervisedWorker(SoleWorker):
 
 
 def join_workers(service: str, port: int) -> SoleWorker:
-    """Join the group of workers that serve ``service`` on ``port`` for the same parent."""
+    """Join the other worker processes of this server that serve ``service`` on ``port``."""
     parent = multiprocessing.parent_process()
     if parent is None and "gunicorn.arbiter" not in sys.modules:
         return SoleWorker()
@@ -132,7 +132,8 @@ def join_workers(service: str, port: int) -> SoleWorker:
     )
     name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
     try:
-        memory = "/dev/shm"  # Writable even in containers with a read-only root.
+        # /dev/shm is writable even in containers with a read-only root file system.
+        memory = "/dev/shm"
         return SupervisedWorker(
             Path(memory if os.access(memory, os.W_OK) else tempfile.gettempdir(), name)
         )

@@ -4,11 +4,13 @@ Invariants:
 
 - A call that is not idempotent is retried only if nothing was sent.
 - Every attempt that is started is also ended.
-- The call returns the response of its last attempt, or raises the library's error.
-- An instance whose attempt was aborted for a hedge is retried if no other instance responds.
+- The call returns the response of its last attempt, or raises the client library's error.
+- If a slow attempt is aborted in favor of a hedged request, and no other instance responds, the
+  slow instance is tried again.
 
-This code runs with cold CPU caches, where each function call costs about a microsecond. The path of
-a successful first attempt therefore makes few calls.
+This code runs between network waits, when CPU caches are cold and each function call costs about a
+microsecond. The code path for a successful first attempt therefore avoids function calls where it
+can.
 """
 
 import asyncio
@@ -37,11 +39,15 @@ from waypost.integrations._outbound.route import Route
 
 FAILING_STATUSES: Final = frozenset((500, 502, 503, 504))
 CONNECT_S: Final = 2.0
-"""The connect timeout while other instances remain to be tried. It allows for one lost SYN."""
-WRITE_PATIENCE: Final = 10
-"""The factor by which the hedge delay is longer for writes.
+"""The connect timeout that applies while there are other instances to try.
 
-Writes are hedged reluctantly, because the first attempt could be applied after a later write.
+It is long enough for TCP to retransmit one lost SYN packet.
+"""
+WRITE_PATIENCE: Final = 10
+"""The factor by which the hedge delay is multiplied for writes.
+
+Hedging a write is risky, because the slow first attempt could still be applied later and overwrite
+a newer write.
 """
 UNSENT_MAX: Final = 10
 """The maximum number of failed connection attempts per call.
@@ -158,7 +164,7 @@ class BalancedCall(ABC, Generic[_R]):
             report.error, report.seconds = error, elapsed_s
 
     def release(self, started: StartedCall, error: str) -> None:
-        """End an attempt without counting it for or against the instance."""
+        """End an attempt without recording it as a success or a failure of the instance."""
         started.service.release(started)
         if self._report is not None:
             self._attempt_reports[started].error = error
@@ -197,12 +203,17 @@ class BalancedCall(ABC, Generic[_R]):
         self.end(started, False, self.name_of(error))
         if failure == "timeout" and is_hedge:
             self._cut_short = started.endpoint
-            self.route.take_retry()  # We aborted the attempt, so retry even without budget.
+            # The attempt failed only because its timeout was shortened for hedging, so retry even
+            # if the retry budget is exhausted.
+            self.route.take_retry()
             return self._untried() or started.endpoint
-        if failure == "timeout" and self._cut_short is not None:  # All instances may be slow.
+        # The hedged attempt timed out too, so the whole service may be slow. Record the elapsed
+        # time to increase the hedge delay for future calls.
+        if failure == "timeout" and self._cut_short is not None:
             self.route.note_time(monotonic() - self._began_s)
             self._cut_short = None
-        # The server may have just closed a keep-alive connection, so a new connection could work.
+        # A reset may only mean that the server closed an idle keep-alive connection. If there is no
+        # other instance, retry the same instance on a new connection.
         same = started.endpoint if failure == "reset" and len(self.tried) == 1 else None
         endpoint = self.another(failure, same)
         if endpoint is None:
@@ -230,7 +241,8 @@ class BalancedCall(ABC, Generic[_R]):
         elif is_sent and not self._was_ejected() and not self.route.take_retry():
             why = "the retry budget is exhausted"
         else:
-            # The library's timeout is how long the user expects to wait, so retry it only once.
+            # Retry at most once after the client library's own timeout expires, because that
+            # timeout reflects how long the user is prepared to wait.
             self._has_timed_out |= failure == "timeout" and self.router.attempt_timeout_s is None
             return endpoint
         if self._report is not None:
@@ -239,9 +251,10 @@ class BalancedCall(ABC, Generic[_R]):
         return endpoint
 
     def _was_ejected(self) -> bool:
-        """Return True if the last instance tried has since been ejected, suspected or removed.
+        """Return True if the last instance tried is now ejected, suspect or deregistered.
 
-        Moving calls away from such an instance adds no load, so it is exempt from the retry budget.
+        Retrying such a call on another instance only moves load instead of adding to it, so the
+        retry does not count against the retry budget.
         """
         endpoint = self.route.service.pool.find(self.tried[-1])
         return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
@@ -261,7 +274,11 @@ class BalancedCall(ABC, Generic[_R]):
 
 
 class SyncCall(BalancedCall[_R]):
-    """A blocking call. It cannot wait for two instances, so a hedge aborts the first attempt."""
+    """A blocking call.
+
+    A thread cannot wait for two instances at the same time, so hedging aborts the first attempt
+    before it starts the second.
+    """
 
     may_cut_short = True
 
@@ -299,7 +316,7 @@ class SyncCall(BalancedCall[_R]):
 
 
 class AsyncCall(BalancedCall[_R]):
-    """An asyncio call. Attempts run in the calling task, and only a hedge gets its own task."""
+    """An asyncio call. Attempts run in the calling task, and a hedged request in a new task."""
 
     _hedge: "asyncio.Task[_R] | None" = None
     _has_hedge_won = False
@@ -357,7 +374,8 @@ class AsyncCall(BalancedCall[_R]):
                 self._run_attempts(endpoint, self.limit_s()), context=self._context
             )
             self._hedge.add_done_callback(self._interrupt_waiter)
-        elif len(self.tried) == 1:  # The retry budget may allow a hedge shortly.
+        # Try to hedge again shortly, because the retry budget may have refilled by then.
+        elif len(self.tried) == 1:
             self._timer.due[self._begin_hedge] = monotonic() + 0.25
 
     def _interrupt_waiter(self, hedge: "asyncio.Task[_R]") -> None:
@@ -371,11 +389,13 @@ class AsyncCall(BalancedCall[_R]):
         return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
-        """Choose between the outcomes of the original attempts and the hedge."""
+        """Return the result of the original or the hedged request, and discard the other."""
         waiter, self._waiter = self._waiter, None
         assert waiter is not None
         is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)
-        if self._has_hedge_won:  # Undo our own cancellation, as asyncio.timeout does.
+        # ``_interrupt_waiter`` canceled this task when the hedged request won. Undo that
+        # cancellation, as ``asyncio.timeout`` does.
+        if self._has_hedge_won:
             is_cancelled &= waiter.uncancel() > 0
         is_final = is_cancelled or self._is_good(own)
         if is_final:

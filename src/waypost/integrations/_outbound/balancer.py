@@ -33,7 +33,9 @@ Suffixes of two or three letters are excluded, because they may be top-level dom
 with a site named ``eu``, a service named ``europa`` could hijack the calls to ``europa.eu``.
 """
 _SITE_NAMES_WAIT_S: Final = 2.0
-"""How long the first call waits for the site names. It is short because the host may be external.
+"""How long the first call waits for the registry to send the names of its linked sites.
+
+The wait is short because the call may be for an external host that does not need the registry.
 """
 
 
@@ -132,7 +134,7 @@ class Balancer:
 
 
 def router_of(balancer: Balancer | None) -> "CallRouter":
-    """Return the router of a balancer, or a new one with the default settings for None."""
+    """Return the router of ``balancer``, or a router with default settings if it is None."""
     return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
 
 
@@ -258,7 +260,10 @@ def _must_look(route: Route) -> bool:
 
 
 class _SharedClients:
-    """The process-wide registry clients and routes, which outlive short-lived HTTP clients."""
+    """The registry clients and routes that all HTTP clients in this process share.
+
+    Sharing them means that a short-lived HTTP client does not need its own registry connection.
+    """
 
     def __init__(self) -> None:
         self.routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()

@@ -1,7 +1,7 @@
-"""Reports that show which instances a call considered and tried, and with which outcome.
+"""Reports that show which instances a call considered and tried, and what the outcome was.
 
-A report lists every instance, so reports are built only for ``explain``, observers and debug
-logging.
+A report lists every instance and is expensive to build. Reports are therefore only built if
+``explain``, an observer or debug logging is active.
 """
 
 import logging

@@ -1,7 +1,7 @@
-"""A shared timer for the hedges of many calls on one event loop.
+"""One timer that schedules the hedged requests of many calls on an event loop.
 
-Almost every call finishes long before its hedge is due, and a timer per call would cost more than
-the rest of the balancing logic combined.
+Almost every call finishes long before its hedge delay has passed. Creating a timer for each call
+would cost more than the rest of the load-balancing logic combined.
 """
 
 import asyncio
@@ -16,7 +16,10 @@ class HedgeTimer:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.due: dict[Callable[[], None], float] = {}
-        """The due time of each callback. Call ``wake_at`` after adding a time before ``wakes_s``.
+        """The time at which each callback is due.
+
+        After adding an entry that is due earlier than ``wakes_s``, call ``wake_at`` to reschedule
+        the timer.
         """
         self.wakes_s = inf
         self._handle: asyncio.TimerHandle | None = None

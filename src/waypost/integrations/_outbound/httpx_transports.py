@@ -75,7 +75,10 @@ class TransportOptions(TypedDict, total=False):
 
 
 class _InstanceUrl:
-    """A copy of a URL with an instance's address. Parsing a new URL would slow a call by 20%."""
+    """A copy of a URL whose host and port are replaced with those of an instance.
+
+    Copying avoids parsing a new URL, which would make each call about 20% slower.
+    """
 
     host, raw_host, port = "", b"", 0
 
@@ -123,7 +126,7 @@ class HttpxLibrary:
 
 
 class TransportState(msgspec.Struct, frozen=True):
-    """The transport state that is shared with its calls."""
+    """The state that a transport shares with the calls that it makes."""
 
     library: HttpxLibrary
     router: CallRouter
@@ -183,7 +186,7 @@ class _AnyTransport:
 
 
 def classify_httpx_error(library: Any, error: Exception) -> FailureKind:
-    """Return the cause of an exception from ``library``, which is httpx or httpx2."""
+    """Classify an exception that was raised by ``library``, which is httpx or httpx2."""
     if isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout):
         return "connect"
     if isinstance(error, library.NetworkError | library.RemoteProtocolError):
@@ -197,7 +200,7 @@ class _HttpxCall(BalancedCall[Any]):
     def __init__(
         self, transport: TransportState, route: Route, request: Any, like: str = ""
     ) -> None:
-        """Start a call. ``like`` overrides the method that determines the retry rules."""
+        """Start a call. If ``like`` is set, the retry rules of that HTTP method apply."""
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
         is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
@@ -234,7 +237,7 @@ class _HttpxCall(BalancedCall[Any]):
         return False
 
     def hand_over(self, response: Any, sent: Any, endpoint: Endpoint) -> Any:
-        """Return a response with an unread body, and restore the caller's read timeout."""
+        """Prepare a response for streaming to the caller, and restore the caller's read timeout."""
         sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
         response.stream = self.transport.library.body_class(
             response.stream, self.route.service.begin(endpoint)

@@ -13,7 +13,7 @@ from waypost.balance import Endpoint
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0
-"""The minimum time between scans for unused pools, which keeps the scan off most calls."""
+"""The minimum time between scans for unused pools, so that most calls skip the scan."""
 _P = TypeVar("_P")
 
 

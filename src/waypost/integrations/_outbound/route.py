@@ -48,7 +48,9 @@ class Route:
         """The error that prevented loading the service, if any."""
         self.looks_again_s = 0.0
         self.calls = 0.0
-        """A decaying count of recent calls. After ``ages_s``, call ``age`` before incrementing it.
+        """An exponentially decaying count of recent calls.
+
+        If the time ``ages_s`` has passed, call ``age`` before incrementing the count.
         """
         self.ages_s = monotonic() + 1
         self._retries = 0.0
@@ -72,7 +74,9 @@ class Route:
         decay = _DECAY_PER_S ** (now_s - self.ages_s + 1)
         self.calls *= decay
         self._retries *= decay
-        self.slowest_s *= 0.99  # Decay only while in use, or rare slow calls are always hedged.
+        # Decay this by a fixed step instead of by elapsed time. Otherwise, a slow service that is
+        # rarely called would appear fast after each idle period, and every call would be hedged.
+        self.slowest_s *= 0.99
         self.note_time(0)
         self.ages_s = now_s + 1
 

@@ -27,9 +27,11 @@ class Urllib3Call(SyncCall[_R]):
         headers: Collection[str],
         body: object,
     ) -> None:
-        # Don't retry a generator or file body, because urllib3 would silently send an empty body.
+        # A generator or file body can only be read once, so a retry would silently send an empty
+        # body. Treat its size as infinite, which disables retries.
         size = 0 if body is None else len(body) if isinstance(body, bytes | str) else inf
-        # urllib3 applies the connect timeout while sending, so ours would abort a slow upload.
+        # urllib3 also applies the connect timeout while it sends the body. Shorten that timeout
+        # only for small bodies, because it could abort a slow upload.
         self._limits_connect = size <= _SENT_AT_ONCE_BYTES
         is_idempotent = size < inf and router.may_repeat(method, target, headers)
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
@@ -54,7 +56,7 @@ class Urllib3Call(SyncCall[_R]):
         return _timeout(total, connect, read, limit_s, self._limits_connect and self.has_others)
 
 
-@lru_cache(64)  # Sharing is safe, because pools copy the timeout.
+@lru_cache(64)  # A cached Timeout can be shared, because urllib3 copies it for each request.
 def _timeout(total: Any, connect: Any, read: Any, limit_s: float, limits_connect: bool) -> Timeout:
     connect = shorter(connect, min(limit_s, CONNECT_S) if limits_connect else limit_s)
     return Timeout(total, connect, shorter(read, limit_s))

@@ -16,9 +16,10 @@ from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
-"""The trailer for ORCA load reports in text form.
+"""The name of the gRPC trailer that carries an ORCA load report as text.
 
-gRPC's own balancers use the "-bin" variant, which gRPC hides from Python clients.
+gRPC's own balancers read the binary "-bin" trailer, but gRPC does not expose that trailer to Python
+clients.
 """
 _ORCA: Final = struct.Struct("<BdBdBd")
 """The protobuf encoding of fields 1, 6 and 7 of ``OrcaLoadReport``, each a tag and a double."""

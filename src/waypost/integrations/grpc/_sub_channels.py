@@ -55,7 +55,8 @@ class NamedChannel:
         self.is_closed = False
         authority = ".".join(reversed(self.name.split("/")))
         settings = {
-            # Without a local pool, a restarted instance would inherit the backoff of its address.
+            # Don't use gRPC's global subchannel pool. An instance that restarts at the same address
+            # would otherwise inherit the reconnect backoff of the old connection.
             "grpc.use_local_subchannel_pool": 1,
             "grpc.max_reconnect_backoff_ms": 1_000,
             "grpc.enable_http_proxy": 0,
@@ -116,7 +117,8 @@ class NamedMethod:
             raise ValueError("The channel is closed. Open a new one.")
         sub = self.channel.subs.of(route.service, endpoint)
         path, codecs, more = self._arguments
-        # Cache by path, because interceptors and some programs create a stub for every call.
+        # Key the cache by method path instead of by stub. Interceptors and some programs create a
+        # new stub for every call, which would make the cache grow without limit.
         owner, method = sub.methods.get(path) or (None, None)
         if owner is not self:
             method = getattr(sub.channel, self.kind)(path, *codecs, **more)
@@ -164,17 +166,18 @@ class GrpcCall(BalancedCall[Any]):
         return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
 
     def attempt_options(self) -> dict[str, Any]:
-        """Return the call options, with ``wait_for_ready`` off while other instances remain."""
+        """Return the call options, disabling ``wait_for_ready`` if other instances can be tried."""
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
     def renew_limit(self) -> None:
         self._first_limit_s = self.limit_s()
 
     def note_error(self, error: Any, endpoint: Endpoint) -> None:
-        """Record whether an error means that the request was never sent.
+        """Record whether a gRPC error means that the request was never sent.
 
-        Only the error details reveal this. A server may forward the details of its own downstream
-        call, so they are trusted only if the subchannel is disconnected.
+        The status code does not reveal this, so the error's details text is checked. A server may
+        pass on the same text from one of its own failed calls, so the text is trusted only if the
+        subchannel is disconnected.
         """
         core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
         failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value

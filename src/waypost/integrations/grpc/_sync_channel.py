@@ -57,7 +57,11 @@ def channel(
 
 
 class _NoInstanceError(grpc.RpcError):
-    """An error that also acts as the failed call, like gRPC's errors. Interceptors rely on this."""
+    """The error for a service without an available instance.
+
+    Like gRPC's own errors, it also implements the call interface, because interceptors rely on
+    that.
+    """
 
     def __init__(self, code: grpc.StatusCode, why: str) -> None:
         super().__init__(why)
@@ -116,7 +120,8 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
             started, call = self.open(method)
         except _NoInstanceError as failed:
             return failed
-        # Use a weak reference, because gRPC cancels a stream when it is garbage collected.
+        # gRPC cancels an abandoned stream when the call object is garbage collected. Use a weak
+        # reference so that this callback does not keep the call alive.
         context, reference = copy_context(), weakref.ref(call)
 
         def end() -> None:

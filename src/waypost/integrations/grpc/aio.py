@@ -162,7 +162,9 @@ class _DeferredCall:
         try:
             outcome = yield from self._work.__await__()
         except BaseException as error:
-            if self._outcome.cancelled() and task is not None:  # Only the call was canceled.
+            # ``cancel`` was called on this RPC, and it canceled the task only to interrupt the
+            # call. Withdraw that cancellation request from the task.
+            if self._outcome.cancelled() and task is not None:
                 task.uncancel()
             self._end(error)
             raise
@@ -257,7 +259,7 @@ class _DeferredStream(_DeferredCall):
         await (await self._real()).write(request)
 
     async def done_writing(self) -> None:
-        with suppress(AioRpcError):  # The error is raised when the response is read.
+        with suppress(AioRpcError):  # The caller gets this error later, when it reads the response.
             await (await self._real()).done_writing()
 
 
@@ -287,7 +289,8 @@ class _AioChannel(NamedChannel, grpc.aio.Channel):
         await self.wait_for_state_change(grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 
     async def close(self, grace: float | None = None) -> None:
-        for _ in range(2):  # Let calls that were just created start and reach a subchannel.
+        # Yield to the event loop, so that newly created calls can start before the channel closes.
+        for _ in range(2):
             await asyncio.sleep(0)
         self.is_closed = True
         await asyncio.gather(*(sub.channel.close(grace) for sub in self.subs.take_all()))
