@@ -26,7 +26,7 @@ PAGE_MAX: Final = 100
 """The maximum number of entries per page, the same as in the official MCP registry."""
 _CORS: Final = [
     (b"access-control-allow-origin", b"*"),
-    (b"access-control-allow-methods", b"GET, OPTIONS"),  # CORS always allows POST.
+    (b"access-control-allow-methods", b"GET, OPTIONS"),  # CORS allows POST without listing it.
     (b"access-control-allow-headers", b"Authorization, Content-Type, If-None-Match"),
     (b"access-control-expose-headers", b"ETag"),
 ]
@@ -49,7 +49,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
         self.directory = directory
 
     def filtered_for(self, reads: ReadView) -> Self:
-        """Return a copy that shares the directory but filters each lookup through ``reads``."""
+        """Return a copy of the API that only exposes the services visible through ``reads``."""
         seen = copy.copy(self)
         seen.reads = reads
         return seen
@@ -86,8 +86,8 @@ def json_response(
 def document(request: Request, value: object, media_type: str = JSON) -> BufferedResponse:
     """Build the response to a GET request, with an ETag for revalidation.
 
-    The specifications suggest caching for an hour, but clients would then see servers that have
-    stopped.
+    The discovery specifications suggest caching responses for an hour. This response uses
+    ``no-cache`` instead, so that clients don't keep seeing servers that have stopped.
     """
     body = msgspec.json.encode(value)
     tag = f'"{sha256(body).hexdigest()[:24]}"'

@@ -16,7 +16,10 @@ _TERMS_MAX: Final = 64
 """The limit on the terms and values in a filter, which bounds the work per entry."""
 _BOUNDED: Final = msgspec.Meta(max_length=_TERMS_MAX)
 _WORD: Final = re.compile(r"[\u3040-\u9fff]|[^\W_\u3040-\u9fff]+")
-"""Matches one word. Chinese and Japanese don't use spaces, so each character is a word."""
+"""A pattern that matches one word.
+
+Chinese and Japanese text has no spaces, so each of its characters is treated as a word.
+"""
 _STOP_WORDS: Final = frozenset(
     _WORD.findall("a an and are can do for how i in is it me my of on or that the to use what with")
 )

@@ -1,4 +1,4 @@
-"""Render a listing in the format of each specification."""
+"""Render a directory entry in the MCP, A2A and Agentic Resource Discovery (ARD) formats."""
 
 from typing import Any, Final
 
@@ -17,11 +17,12 @@ _QUERIES_MAX: Final = 5
 
 
 def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
-    """Build the ``server.json``, with one remote for each distinct URL of the replicas."""
+    """Build an MCP ``server.json`` document with one ``remotes`` entry per distinct replica URL."""
     given, described = listing.fields(), listing.described
     remote: Card = {"type": "streamable-http"}
     remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
-    remote.pop("variables", None)  # The variables belong to the declared URL, which is replaced.
+    # The variables are placeholders in the declared URL, which is replaced below.
+    remote.pop("variables", None)
     if title := given.pop("title", ""):
         given["title"] = title[:_SUMMARY_CHARS_MAX]
     urls = dict.fromkeys(replica.mcp_url() for replica in replicas)
@@ -42,7 +43,7 @@ def server_card(listing: Listing) -> Card:
 
 
 def agent_card(listing: Listing) -> Card:
-    """Build an A2A 1.0 agent card. A card registered as 0.3 keeps its legacy fields."""
+    """Build an A2A 1.0 agent card. A card registered in the 0.3 format keeps its legacy fields."""
     card: Card = {"capabilities": {}, "skills": []}
     card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
     card |= listing.fields()

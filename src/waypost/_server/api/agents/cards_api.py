@@ -33,7 +33,10 @@ class CardsApi(DirectoryApi):
         )
 
     def error_body(self, status: int, message: str) -> object:  # noqa: ARG002
-        """Return a JSON-RPC error, which an SDK can display if it calls the registry by mistake."""
+        """Format the error as a JSON-RPC error.
+
+        An MCP or A2A SDK that sends a call to the registry by mistake can then display the message.
+        """
         return JsonRpc().failure(message)
 
     async def _server_card(

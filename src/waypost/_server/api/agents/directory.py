@@ -41,7 +41,7 @@ class AgentDirectory:
         self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
         self._deleted: dict[ListingKey, None] = {}
         self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
-        """Each service's instance and check revisions when it was last compared."""
+        """The instance and check revisions of each service when ``_compare`` last processed it."""
         self._revision: Revision = 0
         self._requested_ms = 0
         self._reading = asyncio.Lock()
@@ -49,14 +49,20 @@ class AgentDirectory:
     async def all(
         self, shows: Shows, start: tuple[str, str] = ("", "")
     ) -> AsyncIterator[list[Listing]]:
-        """Yield the ``versions`` of each name in order, starting at a (protocol, name) pair."""
+        """Yield the listings of each server or agent, in order of protocol and name.
+
+        Iteration begins at the (protocol, name) pair ``start``.
+        """
         await self.catch_up()
         async for name in cooperatively(sorted(each for each in self._by_name if each >= start)):
             if found := self.versions(*name, shows):
                 yield found
 
     def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
-        """Return the visible listings for a name, with live ones and higher versions first."""
+        """Return the listings for a name whose services pass the ``shows`` filter.
+
+        Listings with a live replica come first. Within each group, higher versions come first.
+        """
         for service in {key.service for key in self._by_name.get((protocol, name), ())}:
             self._compare(service)
         known = [
@@ -64,8 +70,8 @@ class AgentDirectory:
         ]
         running = {each.key.service for each in known if each.replicas}
         if len(running) > 1 and self._reads.catalog.mode != "open":
-            # The first service to publish a name owns it. Otherwise another service could hijack
-            # its calls by registering a higher version.
+            # Only list the service that published the name first. Otherwise, another service could
+            # hijack the traffic by registering a higher version under the same name.
             _, owner = min(
                 (e.published_ms, e.key.service) for e in known if e.key.service in running
             )
@@ -84,8 +90,9 @@ class AgentDirectory:
                     catalog.history.containing(_MARKERS, self._revision)
                 ):
                     if found is not None:
-                        # Never date a change before the previous request, even if the leader's
-                        # clock is behind. That client has not seen it.
+                        # The leader's clock may be behind this node's. Use at least the time of the
+                        # previous request, so that a client that polls with updated_since does not
+                        # miss the change.
                         self._replay(found[1], max(found[0] or now_ms, self._requested_ms))
                         changed.add(found[1].record.instance.service)
             if has_gap:
@@ -103,12 +110,14 @@ class AgentDirectory:
             is_new = key not in self._by_service.get(key.service, ())
             listing = self._listing(key, text)
             if is_new and change.kind != "up" and self._reads.catalog.history.floor:
-                # The entry was published before the retained history begins.
+                # The original registration is no longer in the history, so use the time of this
+                # change as the publication time.
                 listing.published_ms = listing.updated_ms = at_ms
             if change.kind == "down" or not is_pickable(record):
                 listing.alive.discard(instance.id)
                 listing.note(listing.text, at_ms)
-            # A new instance is not live yet, because its checks start as critical.
+            # Ignore the initial registration ("up"). A new instance is not live yet, because its
+            # checks start as critical.
             elif record.health == "passing" and change.kind != "up":
                 listing.alive.add(instance.id)
                 listing.note(text, at_ms)
@@ -138,7 +147,8 @@ class AgentDirectory:
         for record, text in described:
             states = self._reads.catalog.checks.own(key_of(record))
             state = next((each for each in states if protocol_of(each.check) == protocol), None)
-            # A DELETE check passes on any response, so it does not show that the server works.
+            # Skip checks that use the DELETE method. They pass on any HTTP response, so they don't
+            # prove that the server works.
             if state is None or state.check.method == "DELETE":
                 continue
             replica = AgentReplica(record, state.check, read_description(protocol, text))

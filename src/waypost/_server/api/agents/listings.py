@@ -1,4 +1,4 @@
-"""Directory entries, each describing an MCP server version or an agent and its replicas."""
+"""Define the directory's entries, each of which describes an MCP server version or an agent."""
 
 import re
 from collections.abc import Iterator
@@ -56,7 +56,8 @@ class AgentReplica(msgspec.Struct, frozen=True):
 
     def mcp_url(self) -> str:
         """Return the URL of the replica's MCP endpoint."""
-        # The check has the path that is known to work, but its query may contain a token.
+        # Take the path from the health check, where it is known to work. Don't use the check's
+        # query string, because it may contain a token.
         query = mcp_url_of(self.record.instance, self.described).query
         return self.url(urlsplit(self.check.target).path, query)
 
@@ -72,10 +73,12 @@ class Listing:
     def __init__(self, key: ListingKey, text: str) -> None:
         self.key = key
         self.text = text
-        """The JSON description. If the replicas differ, the newest live replica's is used."""
+        """The description as JSON. If replicas disagree, the newest live replica is used."""
         self.described = read_description(key.protocol, text)
         self.published_ms = self.updated_ms = 0
-        """Unix times in milliseconds, or 0 if the entry has never been listed."""
+        """The publication and update times in Unix milliseconds, or 0 if the entry was never
+        listed.
+        """
         self.alive: set[InstanceId] = set()
         self.is_listed = False
         self.replicas: list[AgentReplica] = []
@@ -84,7 +87,10 @@ class Listing:
         """The replicas whose URLs are listed, oldest first."""
 
     def note(self, text: str, at_ms: int) -> None:
-        """Update the description and the listed state. Record the time if either has changed."""
+        """Set the description to ``text``, and list the entry if it has a live replica.
+
+        If this changes the entry, record ``at_ms`` as the update time.
+        """
         if (text, bool(self.alive)) == (self.text, self.is_listed):
             return
         self.text, self.described = text, read_description(self.key.protocol, text)

@@ -31,7 +31,7 @@ from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.views.interface import ReadView
 
 NAME_PATTERN: Final = "[^/]++/[^/]++"
-"""Matches a server name. It has exactly one slash, which clients may or may not escape."""
+"""A pattern for a server name, which has exactly one slash. Clients may percent-encode it."""
 
 
 class _ServerVersion(msgspec.Struct, frozen=True):
@@ -64,11 +64,12 @@ class _ServerVersion(msgspec.Struct, frozen=True):
 def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_ServerVersion]:
     """Return the distinct versions of a server, from highest to lowest."""
     found: dict[str, _ServerVersion] = {}
-    # Two services may publish the same version.
+    # Two services may publish the same version. Keep only the first listing of each version.
     first = {each.key.version: each for each in reversed(listings)}
     updated_ms = 0
     for each in sorted(listings, key=Listing.rank, reverse=True):
-        # Adding or removing a higher version can change isLatest, so it counts as an update.
+        # Adding or removing a higher version can change the isLatest field of this version. Its
+        # update time therefore includes the updates to all higher versions.
         updated_ms = max(updated_ms, each.updated_ms)
         if each is first[each.key.version] and (each.is_listed or with_deleted):
             at_ms = updated_ms if each.is_listed else each.updated_ms
@@ -83,7 +84,8 @@ class McpRegistryApi(DirectoryApi):
         api, one = McpRegistryApi, "/servers/{name}/versions/{version}"
         paths: list[tuple[str, str, Handler]] = [
             ("GET", "/servers", api._list),
-            ("GET", "/servers/{name}", api._one),  # Removed from the API, but clients still use it.
+            # The specification no longer has this route, but some clients still use it.
+            ("GET", "/servers/{name}", api._one),
             ("GET", "/servers/{name}/versions", api._versions),
             ("GET", one, api._one),
             ("PUT", one, api._refuse),

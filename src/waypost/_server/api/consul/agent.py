@@ -93,7 +93,7 @@ class Agent:
 
     @property
     def address(self) -> str:
-        """The node's known address, falling back to the client's address."""
+        """The node's address from the catalog, or the client's address if the catalog has none."""
         client_address, nodes = self._call.client_address, self.nodes
         here = nodes.servers.get(self._call.reads.name, "")
         return nodes.address(
@@ -119,9 +119,10 @@ class Agent:
         return self._call.reads.catalog.check_on(self.node, check_id)
 
     def named(self, name: str) -> list[Record]:
-        """Return the instances of a service that run on the node.
+        """Return the instances of the named service that run on this node.
 
-        This scans either the node's instances or the service's instances, whichever are fewer.
+        To keep the lookup fast, it iterates over the smaller of two sets: the instances on the node
+        or the instances of the service.
         """
         catalog, service = self._call.reads.catalog, service_of(name)
         records = (catalog.service(service) if catalog.shows(service) else None) or {}
@@ -132,7 +133,10 @@ class Agent:
         return sorted(found, key=lambda record: service_id_of(record.instance))
 
     def instance_id(self, service: str, service_id: str) -> str:
-        """Return the registry's instance id for a Consul service id. See ``names`` for the rule."""
+        """Return the Waypost instance id for a Consul service id on this node.
+
+        The ``names`` module describes how the two kinds of id are mapped.
+        """
         state = self._call.state
         return instance_id(
             self._call.reads.catalog.service(service) or {},
@@ -145,7 +149,12 @@ class Agent:
 def instance_id(
     records: Mapping[str, Record], service_id: str, node: str, *, is_alone: bool
 ) -> str:
-    """Return the existing or new instance id for a Consul service id on a node."""
+    """Return the Waypost instance id for a Consul service id on a node.
+
+    An instance that is already registered keeps its id. A new instance gets the id ``ID@NODE``,
+    unless ``is_alone`` is true, which means that the node is the only registry server. In that case
+    the service id is used unchanged if possible.
+    """
     qualified = qualified_id(service_id, node)
     if qualified in records or not is_plain_id(service_id):
         return qualified
@@ -239,7 +248,11 @@ async def checks(call: Call) -> BufferedResponse:
 
 
 async def service(call: Call) -> BufferedResponse:
-    """Return one service on the node. With ``hash``, block until its content hash differs."""
+    """Return the definition of one service on the node.
+
+    If the request has a ``hash`` parameter, block until the content hash of the definition differs
+    from that value or the wait times out.
+    """
     agent = Agent(call)
     record = agent.find(call.rest)
     if record is None:
@@ -356,9 +369,8 @@ async def register_service(call: Call) -> BufferedResponse:
     for number, form in enumerate(forms, 1):
         check = _check_of_service(call, agent, want, form, number, len(forms))
         held = known.get(check.id)
-        if held is None and (
-            form.checkid or form.id
-        ):  # An explicit check id may already belong to another service on the node.
+        # If the client chose the check id, another service on the node may already use it.
+        if held is None and (form.checkid or form.id):
             held = agent.find_check(check.id)
         commands += put_check(held, (want.service, instance_id, ""), check, form)
         given.add(check.id)
@@ -402,7 +414,8 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     held = call.reads.catalog.checks.own((instance.service, instance.id))
     if any(state.check.id == check_id for state in held):
         commands.append(DropCheck(instance.service, instance.id, "", check_id))
-    # Clients see a drain as maintenance mode, so disabling maintenance also ends the drain.
+    # A draining instance is reported to Consul clients as being in maintenance mode. Disabling
+    # maintenance mode must therefore also end the drain.
     if record.health == "draining":
         commands.append(SetHealth(instance.service, instance.id, "passing"))
     await call.write(commands)
@@ -445,9 +458,10 @@ async def _require_record(call: Call, agent: Agent, service_id: str) -> Record:
 
 
 def is_last(catalog: CatalogReader, node: str, removed: int) -> bool:
-    """Return True if the node is no longer needed once ``removed`` services are deregistered.
+    """Return True if the node entry can be deleted along with the services being deregistered.
 
-    That is the case if the node has no other services, no checks and no data besides its address.
+    ``removed`` is the number of services being deregistered. The entry can be deleted if the node
+    has no other services, no checks and no data besides its address.
     """
     entry = catalog.nodes.entries.get(node)
     return (
@@ -478,9 +492,10 @@ def put_check(
 ) -> list[Command]:
     """Return the commands that attach a check to an instance or a node.
 
-    ``owner`` is a (service, instance id, node) tuple, and ``held`` is the existing check with the
-    same id on the agent, if any. Consul allows one check per id, so the check is removed from its
-    previous owner. It keeps its current status and output, regardless of the new definition.
+    ``owner`` is the (service, instance id, node) tuple to attach the check to. ``held`` is the
+    existing check with the same id on this agent, or None. Check ids are unique per agent, so an
+    existing check is removed from its previous owner. An existing check keeps its status and
+    output, unless the new check is a manual check.
     """
     status = read_status(form.status, "critical") if form.status else ""
     # A manual check is never probed, so it takes its status from the request.
@@ -499,7 +514,10 @@ def put_check(
 
 
 def _node_commands(agent: Agent, address: str) -> list[Command]:
-    """Return the command that registers a new named node, so that its address is recorded."""
+    """Return the commands that add the agent's node and its address to the catalog.
+
+    The list is empty if the node's address is already known or the client may not write nodes.
+    """
     if agent.is_server or address == agent.node or agent.is_registered:
         return []
     command = PutNode(NodeEntry(agent.node, address))
@@ -607,7 +625,8 @@ async def _require_check(call: Call, agent: Agent) -> CheckState:
 
 
 async def _report(call: Call, status: CheckStatus, output: str) -> BufferedResponse:
-    # A server without quorum may not have received a recently added check.
+    # Fail early if this server has no quorum. Its catalog may be missing a recently added check,
+    # and the client would get a misleading 404.
     await call.registry.require_majority()
     state = await _require_check(call, Agent(call))
     if state.check.kind != "ttl":

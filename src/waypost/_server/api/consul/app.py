@@ -50,7 +50,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         self.state = ConsulState(self.reads, address, datacenter)
 
     def filtered_for(self, reads: ReadView) -> "ConsulApi":
-        """Return a copy that reads through a filtered view."""
+        """Return a copy of the API that only exposes the data visible through ``reads``."""
         seen = copy.copy(self)
         seen.reads = reads
         seen.state = self.state.filtered_for(reads)
@@ -78,7 +78,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         return BufferedResponse(200, [*headers, (b"content-type", JSON)], body)
 
     def close(self) -> None:
-        """Release all blocking queries, so that they respond immediately."""
+        """Wake all blocking queries, so that they respond immediately."""
         for state in (self.state, *self.state.sites.values()):
             state.waits.close()
 
@@ -110,10 +110,10 @@ class ConsulApi(HttpApi[Route[Handler]]):
         )
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:
-        """Return the state of the requested datacenter.
+        """Return the ``ConsulState`` for the requested datacenter.
 
-        Only the service catalog can be read from another site. Agent endpoints ignore the
-        datacenter, as in Consul.
+        For a remote datacenter, only reads of the catalog and health endpoints are allowed. Agent
+        endpoints ignore the requested datacenter, as in Consul.
         """
         is_ours = route.path.startswith(("agent/", "status/", "catalog/datacenters"))
         if is_ours or datacenter not in self.state.sites:

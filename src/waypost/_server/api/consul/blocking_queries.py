@@ -38,25 +38,39 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 TIMED: Final = 1 << 50
-"""Indexes from this value up are based on time instead of a revision (see ``spill_over``).
+"""The lowest time-based index. Smaller indexes are revisions (see the ``spill_over`` module).
 
-The value leaves room below 2**53, the limit for exact integers in JavaScript.
+The value is well below 2**53, so that JavaScript clients can represent larger indexes exactly.
 """
 AHEAD_S: Final = 2.0
-"""The longest wait for a query whose index is from the future.
+"""The maximum wait for a query whose index is higher than any revision in the cluster.
 
-It is short so that the client resets soon, but keeps a client that never resets from spinning.
+This happens after a restore from backup. The wait is short so that the client receives a valid
+index soon. It is not zero, because a client that keeps sending its old index would then poll in a
+tight loop.
 """
 JITTER: Final = 16
-"""Each wait is extended by up to 1/16, as in Consul, so that clients don't time out together."""
+"""The divisor for the random jitter that is added to each wait.
+
+As in Consul, a wait is extended by up to 1/16 so that clients don't all time out together.
+"""
 WAITING_MAX: Final = 20_000
-"""The number of queries per node that get their full wait time, which bounds memory use."""
+"""The maximum number of queries per node that may block for their full wait time.
+
+Additional queries block for at most ``CROWDED_WAIT_S``, which limits memory use.
+"""
 CROWDED_WAIT_S: Final = 1.0
-"""The wait time for queries beyond ``WAITING_MAX``. Those clients poll once per second."""
+"""The maximum wait once ``WAITING_MAX`` queries are already blocked.
+
+The additional clients effectively fall back to polling once per second.
+"""
 
 Wake = Callable[[], None]
 COALESCE_S: Final = 0.01
-"""The delay before a table is checked for changes, so that a burst is handled in one pass."""
+"""The delay between a catalog change and the refresh of a ``Table`` topic.
+
+The delay allows a burst of changes to be handled by a single refresh.
+"""
 Digest = Callable[[CatalogReader, ServiceName], Hashable]
 
 
@@ -88,7 +102,7 @@ class Waits:
         return len(self._wakes)
 
     def close(self) -> None:
-        """Release all waiting queries, and stop new queries from blocking."""
+        """Wake all waiting queries, and stop new queries from blocking."""
         self.is_closing = True
         for wake in list(self._wakes):
             wake()
@@ -158,7 +172,7 @@ def remaining(wait_s: float) -> Callable[[], float]:
 
 
 class ServiceTopics:
-    """Creates per-service topics and wakes their queries when a check changes."""
+    """A factory for ``ServiceTopic`` objects that also wakes their queries when a check changes."""
 
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
@@ -214,7 +228,11 @@ class ServiceTopic:
         return changes is None or bool(changes)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` on changes. This counts as a watch, so a drain also waits for the query."""
+        """Call ``wake`` whenever the service changes, and return a function that cancels this.
+
+        The query is registered as a watcher of the service. An operation that drains an instance
+        waits for all watchers, so it also waits for this query.
+        """
         stop = self._reads.listen(self._name, WakingReader(wake))
         unwatch = self._services.watch_checks(self._name, wake)
 
@@ -226,7 +244,10 @@ class ServiceTopic:
 
 
 def service_index(catalog: CatalogReader, name: ServiceName) -> Revision:
-    """Return the revision of a service's last change, or the current one if it does not exist."""
+    """Return the revision of the last change to a service or its checks.
+
+    If the service does not exist, return the current revision of the catalog.
+    """
     revision = catalog.service_revision(name)
     if revision is None:
         return catalog.revision
@@ -280,14 +301,14 @@ def _nothing() -> None:
 class KeyTopic:
     """A topic for a single key.
 
-    As in Consul, a missing key or an empty prefix has the index of the whole key store. Creating
-    the key produces a higher index, and a query with a lower index returns immediately. Clients
-    that poll several prefixes in turn, such as Spring Cloud Consul Config, rely on this: they must
-    not block on a missing prefix while another prefix changes. For the same reason, a query on an
-    empty prefix is also woken by changes to neighboring keys.
+    As in Consul, a missing key or a prefix without keys uses the index of the whole key store.
+    Creating the key then produces a higher index, and a query with a lower index returns
+    immediately. Clients that poll several prefixes in turn, such as Spring Cloud Consul Config,
+    rely on this so that they don't block on a missing prefix while another prefix changes. For the
+    same reason, a query for a prefix without keys is also woken by changes to neighboring keys.
 
-    A topic is only woken by relevant changes, so a wakeup counts as a change. This avoids
-    rescanning a large prefix for every waiting query.
+    The topic is only woken by relevant changes, so ``has_changed`` returns True after any wakeup.
+    This avoids rescanning a large prefix for every waiting query.
     """
 
     __slots__ = ("_key", "_reads", "_was_woken")
@@ -303,7 +324,10 @@ class KeyTopic:
         return self._reads.catalog.keys.revision if found is None else found.revision
 
     def has_changed(self, since: Revision) -> bool:
-        """Return True if the key was set or deleted. For a missing key, any key's change counts."""
+        """Return True if the key was set or deleted after ``since``.
+
+        If the key does not exist, return True if any key was changed after ``since``.
+        """
         return self._was_woken or self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
@@ -325,7 +349,10 @@ class PrefixTopic:
         self._was_woken = False
 
     def index(self) -> Revision:
-        """Return the revision of the last change under the prefix, or the key store's if empty."""
+        """Return the revision of the last change under the prefix.
+
+        If no key has the prefix, return the revision of the whole key store.
+        """
         return self._reads.catalog.keys.revision_under(self._prefix)
 
     def has_changed(self, since: Revision) -> bool:
@@ -333,7 +360,10 @@ class PrefixTopic:
         return self._was_woken or self._reads.catalog.keys.has_changed_under(self._prefix, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` on changes under the prefix, or near it if the prefix has no keys."""
+        """Call ``wake`` whenever a key under the prefix changes.
+
+        If no key has the prefix, watch the nearest prefix that does have keys instead.
+        """
 
         def woken() -> None:
             self._was_woken = True
@@ -381,9 +411,10 @@ class EventsTopic:
         )
 
     def has_changed(self, since: Revision) -> bool:
-        """Return True if a matching event was fired, or may have been, after ``since``.
+        """Return True if a matching event may have been fired after ``since``.
 
-        Only recent events are retained, so a discarded event must be assumed to match.
+        Only recent events are retained. If an event fired after ``since`` may already have been
+        discarded, assume that it matched.
         """
         events = self._reads.catalog.events.latest
         if len(events) == events.maxlen and events[0].revision > since:
@@ -410,7 +441,7 @@ class Table:
         self._wake_task: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
-        """Bring the index up to date. Only subclasses that derive data need to do anything."""
+        """Update the index. This does nothing here, and is overridden by ``DigestTable``."""
 
     # The Topic interface
 
@@ -426,7 +457,8 @@ class Table:
                 self._reads.listen("", self),
                 self._reads.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
             ]
-            self._soon()  # The catalog may have changed since the last refresh.
+            # Check right away, because the catalog may have changed since the last refresh.
+            self._soon()
         self._wakes[wake] = None
 
         def unwatch() -> None:
@@ -441,7 +473,7 @@ class Table:
 
         return unwatch
 
-    # The watch reader interface, which receives changes to all services
+    # Callbacks for the registry watch on all services
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._soon()
@@ -450,7 +482,7 @@ class Table:
         self._soon()
 
     def send_bookmark(self, revision: int) -> None:
-        """Ignore the bookmark, because it carries no change."""
+        """Ignore the bookmark, which only reports the current revision and contains no changes."""
 
     def _soon(self) -> None:
         if self._wake_task is None:
@@ -504,7 +536,8 @@ class DigestTable(Table):
                 return
             catalog = self._reads.catalog
             began = catalog.revision
-            # On the first refresh, a service may have been removed at any earlier revision.
+            # The first refresh has no earlier digests to compare with, so it cannot detect removed
+            # services. Assume that the table changed at the current revision.
             if self._seen < 0:
                 self._changed = began
             async for name in cooperatively({*catalog.service_names(), *self.rows}):
@@ -527,13 +560,16 @@ class DigestTable(Table):
 
 
 def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
-    """Return the service's listed name and the sorted tags of all its instances."""
+    """Return the service's display name and the sorted tags of all its instances."""
     records = (catalog.service(name) or {}).values()
     tags = sorted({tag for record in records for tag in record.instance.tags})
     return listed_name(name, records), tuple(tags)
 
 
 def nodes_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
-    """Return a hash of the service's nodes and of the hosts used as their default addresses."""
+    """Return a hash of the node names and hosts of the service's instances.
+
+    The hosts are included because a node without a registered address uses its instance's host.
+    """
     records = catalog.records(name)
     return hash(frozenset((node_of(record.instance), record.instance.host) for record in records))

@@ -76,9 +76,12 @@ def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed"
 
 
 # Below, ``Any`` is a JSON value whose shape depends on the form and is only known at run time.
-@cache  # Inspecting a form's types takes about 100 times as long as folding a body.
+@cache  # Cached because inspecting the types is about 100 times slower than converting a body.
 def _folder_of(form: Any) -> Callable[[Any], Any]:
-    """Return a function that folds a JSON value's names to match ``form`` and drops nulls."""
+    """Return a function that normalizes a JSON value so that it can be converted to ``form``.
+
+    The function lowercases field names, removes their underscores, and drops null values.
+    """
     if get_origin(form) is list:
         return partial(_folded_list, _folder_of(get_args(form)[0]))
     if get_origin(form) is dict:
@@ -176,7 +179,7 @@ class CheckForm(msgspec.Struct):
 
     @property
     def is_empty(self) -> bool:
-        """Whether no field is set. Some clients send an empty check to mean "no check"."""
+        """True if no field is set. Some clients send an empty check to mean "no check"."""
         spans = [name.lower() for name in _SPANS]
         no_time = {name: "" for name in spans if getattr(self, name) in (0, "0", "0s")}
         return msgspec.structs.replace(self, **no_time) == CheckForm()
@@ -223,7 +226,8 @@ def read_check(
             headers={
                 key: ", ".join(values)
                 for key, values in form.header.items()
-                if key.lower() not in FRAMING  # Consul's agent also overrides the framing headers.
+                # Drop headers such as Content-Length. Consul's agent overrides them too.
+                if key.lower() not in FRAMING
             },
             body=form.body,
             tls_skip_verify=form.tlsskipverify,
@@ -254,7 +258,10 @@ def read_check(
 
 
 def reported_check(form: CheckForm, check_id: str) -> Check:
-    """Build a catalog check, which stores its definition but is never probed by the registry."""
+    """Build a check whose status is reported by clients instead of probed by the registry.
+
+    The definition is only stored so that it can be returned to clients.
+    """
     fields = {
         "Type": form.type,
         "Interval": form.interval,
@@ -286,7 +293,7 @@ def _normalized_definition(definition: dict[str, Any]) -> dict[str, Any]:
 
 
 def external_of(check: Check) -> dict[str, Any]:
-    """Return the original definition of a catalog check."""
+    """Return the definition that ``reported_check`` stored in a check, or an empty dict."""
     return msgspec.json.decode(check.external) if check.external else {}
 
 
@@ -331,9 +338,10 @@ def _bounded(ms: int, least_ms: int, most_ms: int) -> int:
 
 
 def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
-    """Return the timeout that Consul would use, or 0 if Waypost's default is the same.
+    """Return the check's timeout in milliseconds, applying Consul's defaults if none is given.
 
-    Unlike Waypost's default, Consul's timeout may be longer than the interval.
+    A result of 0 selects Waypost's default timeout, which is capped at the check interval. Consul's
+    default has no such cap, so it is set explicitly for short intervals.
     """
     if given_ms > 0:
         return min(given_ms, INTERVAL_MS_MAX)
@@ -343,9 +351,11 @@ def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
 
 
 def _threshold(count: int) -> int:
-    """Convert Consul's threshold of consecutive probe results to Waypost's.
+    """Convert Consul's threshold for consecutive probe results to the Waypost equivalent.
 
-    Thresholds above 1 are increased by one, because Waypost runs the second probe early.
+    Waypost runs the second probe early, without waiting for the full interval. A threshold above 1
+    is therefore increased by one, so that the status changes after about the same time as in
+    Consul.
     """
     return min(count + 1, IN_A_ROW_MAX) if count > 1 else 1
 
@@ -446,12 +456,12 @@ class WeightsForm(msgspec.Struct):
 
 
 class ServiceForm(msgspec.Struct):
-    """A service definition as sent by a client, with folded field names."""
+    """A service definition as sent by a client. Field names are lowercase without underscores."""
 
     id: str = ""
     name: str = ""
     service: str = ""
-    """The service name, in the field that ``catalog/register`` uses for it."""
+    """The service name in ``catalog/register`` requests, which don't use the ``name`` field."""
     kind: str = ""
     tags: list[str] = []
     address: str = ""

@@ -47,12 +47,15 @@ from waypost.model import PLAIN_QUERY, Revision
 
 JSON: Final = b"application/json"
 LEADER_AGE_MS_MAX: Final = 500
-"""How long after its last contact with a quorum a leader still reports itself as leader.
+"""How long a leader keeps reporting itself as the leader after it last reached a quorum.
 
-After that it may have been replaced, and a Consul leader would have stepped down.
+After this time another node may have been elected, and a Consul leader would have stepped down.
 """
 AGE_S_MAX: Final = 365 * 24 * 3600
-"""The cap on reported ages. Clients store them as 64-bit nanoseconds, which must not overflow."""
+"""The maximum data age reported in response headers.
+
+Clients convert the age to nanoseconds in a 64-bit integer, which a larger value could overflow.
+"""
 _GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 _T = TypeVar("_T")
@@ -60,7 +63,7 @@ encode_json: Final = msgspec.json.Encoder().encode
 
 
 class Call:
-    """One request, as passed to its handler."""
+    """A Consul API request, with the helper methods that its handler needs."""
 
     __slots__ = (
         "_age_ms",
@@ -92,7 +95,7 @@ class Call:
         """The client's IP address."""
         self._request = request
         self._age_ms = 0
-        """The age of the data in the response that was copied from other sites."""
+        """The age in milliseconds of any response data that was replicated from other sites."""
 
     @property
     def scripts_on(self) -> NodeName:
@@ -126,20 +129,22 @@ class Call:
         since, wait_s = query.index, query.wait_s
         await self._make_fresh()
         if self.reads.revision == 0:
-            # The index must not be 0, and reporting 1 instead would make the client miss the first
-            # change. Commit a harmless entry to advance the revision.
+            # Nothing has been written yet, but clients reject an index of 0. Reporting 1 instead
+            # would make them miss the first write, which gets revision 1. Commit a harmless log
+            # entry to advance the revision.
             with contextlib.suppress(Unavailable):
                 await self.registry.write([Sweep()])
         index = await self.hold(topic, since, wait_s)
-        # Time has passed while blocking, so check freshness again.
+        # The data may have become stale while the query was blocked, so check again.
         if since and query.consistency != "default":
             await self._make_fresh()
         return max(index, topic.index())
 
     async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """Wait for a service name like ``read`` does, following spill-over to other sites.
+        """Wait like ``read`` does, for a service whose instances may come from other sites.
 
-        Return the index, the resolved service name, and the states of the sites to read from.
+        Return the index, the resolved service name, and the ``ConsulState`` of each site to read
+        from.
         """
         state, query = self.state, self.query
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
@@ -158,7 +163,7 @@ class Call:
         return index, found.service, states if found.instances else []
 
     async def read_digests(self, table: DigestTable) -> Revision:
-        """Refresh a digest table, wait for it like ``read`` does, and return the index."""
+        """Refresh ``table``, block until it changes as ``read`` does, and return the index."""
         if self.query.index:
             await table.refresh()
         index = await self.read(table)
@@ -236,7 +241,11 @@ class Call:
     async def reply_cached(
         self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[list[bytes]]]
     ) -> AsgiResponse:
-        """Respond with a whole table, calling ``make`` to encode it if it is not cached."""
+        """Build the response for a catalog-wide list, using the cached encoding if possible.
+
+        ``make`` encodes the list. Its result is cached under ``name`` until ``table`` changes.
+        Filtered requests bypass the cache.
+        """
         is_own = self.query.is_narrowed or "filter" in self.query
         parts = await (make() if is_own else self.state.cached(name, table, make))
         if self.query.is_pretty:

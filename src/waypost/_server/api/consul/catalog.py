@@ -144,7 +144,7 @@ async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | 
 
 
 class RegisterForm(msgspec.Struct):
-    """The request body of ``catalog/register``, with folded field names (see ``bodies``)."""
+    """The request body of ``catalog/register``. Field names are lowercase without underscores."""
 
     datacenter: str = ""
     id: str = ""
@@ -189,8 +189,8 @@ async def register(call: Call) -> BufferedResponse:
             validate_node(entry)
         except Invalid as error:
             raise ConsulError(500, error.message) from None
-        # A service carries its own address, so it can be registered without permission to write the
-        # node.
+        # If the client may not write the node, register only the service. This works because each
+        # instance stores its own address.
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
     placed = dict[str, tuple[str, str]]()

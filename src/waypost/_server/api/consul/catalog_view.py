@@ -61,7 +61,10 @@ class NodesView:
         self._known: dict[tuple[str, str], dict[str, Any]] = {}
 
     def address(self, name: str, otherwise: str = "") -> str:
-        """Return a node's registered or server address, else ``otherwise``, else its name."""
+        """Return the address of a node or registry server.
+
+        If no address is known, return ``otherwise``, or the node's name if ``otherwise`` is empty.
+        """
         entry = self._catalog.nodes.entries.get(name)
         if entry is not None and entry.address:
             return entry.address
@@ -72,7 +75,7 @@ class NodesView:
         return self.shown(node_of(instance), instance.host)
 
     def shown(self, name: str, otherwise: str = "") -> dict[str, Any]:
-        """Render a node by name, using ``otherwise`` if it has no registered address."""
+        """Render the named node. ``otherwise`` is the address to use if the node has none."""
         key = name, otherwise
         found = self._known.get(key)
         if found is None:
@@ -83,7 +86,7 @@ class NodesView:
         return found
 
     def entry(self, entry: NodeEntry, otherwise: str = "") -> dict[str, Any]:
-        """Render a node from the given entry, which need not be the current one."""
+        """Render a node from ``entry``, which may differ from the node's entry in the catalog."""
         name = entry.name
         address = entry.address or self.address(name, otherwise)
         return {
@@ -157,7 +160,7 @@ class CatalogView:
         self.nodes = NodesView(catalog, servers, datacenter)
         self._usable: dict[ServiceName, set[InstanceId]] = {}
         self.has_last_resort = True
-        """Whether suspects are shown as passing when the service has no healthy instance.
+        """Whether to report suspect instances as passing if their service has no healthy instance.
         """
 
     # Selecting instances
@@ -172,7 +175,7 @@ class CatalogView:
         )
 
     def _is_usable(self, instance: Instance) -> bool:
-        """Return True if the instance is resolvable, given the health of the whole service."""
+        """Return True if the instance would be returned when a client resolves its service."""
         service = instance.service
         usable = self._usable.get(service)
         if usable is None:

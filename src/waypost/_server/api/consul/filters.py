@@ -44,7 +44,7 @@ _ESCAPE: Final = re.compile(r"\\(.)")
 _KEYWORDS: Final = frozenset(("and", "or", "not", "in", "is", "empty", "contains", "matches"))
 
 ANY: Final = "any key"
-"""In the field tables below, marks a map that accepts arbitrary keys."""
+"""A marker in the field tables below for a map that accepts arbitrary keys."""
 NODE_FIELDS: Final[dict[str, Any]] = {
     "ID": None,
     "Node": None,
@@ -322,7 +322,10 @@ def _is(value: Any, wanted: str) -> bool:
 
 
 def _has(path: tuple[str, ...], wanted: str) -> Test:
-    """Build a test for a substring of a string, an element of a list or a key of a map."""
+    """Build the predicate for the ``in`` and ``contains`` operators.
+
+    It matches a substring of a string, an element of a list or a key of a map.
+    """
     return lambda datum: any(
         value is not None and not isinstance(value, int | float) and wanted in value
         for value in _values_at(datum, path)
@@ -383,7 +386,8 @@ def _chosen(
     test: Test | None,
     tags_and_meta: Callable[[dict[str, Any]], tuple[Iterable[str], Mapping[str, str]]],
 ) -> list[dict[str, Any]]:
-    if query.one("peer"):  # Waypost has no cluster peers.
+    # Waypost does not support cluster peering, so a peer never has instances.
+    if query.one("peer"):
         return []
     tags = {tag.lower() for tag in query.all("tag") if tag}
     meta = wanted_meta(query)

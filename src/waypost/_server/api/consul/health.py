@@ -106,9 +106,10 @@ def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list
 
 
 def _views(sites: list[ConsulState]) -> list[CatalogView]:
-    """Return a catalog view for each site that a service resolves to.
+    """Return a catalog view for each site that provides instances of a service.
 
-    If the service has spilled over to other sites, local suspects must not be shown as passing.
+    Suspect instances are normally reported as passing if no healthy instance exists. That fallback
+    is disabled for the local site if other sites also provide instances.
     """
     views = [site.view() for site in sites]
     for site, view in zip(sites, views, strict=True):

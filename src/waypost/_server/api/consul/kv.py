@@ -121,7 +121,7 @@ def _missing(call: Call, index: Revision) -> BufferedResponse:
 
 
 def _names(call: Call, prefix: str, separator: str) -> list[str]:
-    """List the keys under a prefix, truncating each after the next separator."""
+    """List the keys under a prefix, truncating each key at the first separator after the prefix."""
     pairs = call.reads.catalog.keys.under(prefix)
     if not separator:
         return [pair.key for pair in pairs]

@@ -76,7 +76,7 @@ def extras_of(instance: Instance) -> Extras:
 
 
 def with_extras(meta: dict[str, str], extras: Extras) -> dict[str, str]:
-    """Return the metadata with the extras added, unless they all have default values."""
+    """Return the metadata with ``extras`` added as JSON, unless all its fields are defaults."""
     if extras == NONE:
         return meta
     return {**meta, KEY: _encode(extras).decode()}
@@ -101,7 +101,7 @@ def shown_name(instance: Instance) -> str:
 
 
 def listed_name(service: ServiceName, records: Iterable[Record]) -> str:
-    """Return the name to list a service under, even if its instances spell it differently."""
+    """Return the service name to use in lists, where all instances must share one spelling."""
     return dotted_name(registered_name(records) or service)
 
 
@@ -126,7 +126,8 @@ def service_id_of(instance: Instance) -> str:
 def qualified_id(service_id: str, node: str) -> str:
     """Combine a Consul service id and a node into an id that is unique within the service."""
     qualified = f"{service_id}@{node}"
-    # An "@" in the node name could make two different ids collide.
+    # Use a hash if the node name contains "@". Otherwise, id "a@b" on node "c" would collide with
+    # id "a" on node "b@c".
     if _ID.fullmatch(qualified) and "@" not in node:
         return qualified
     return f"id-{hashlib.blake2b(qualified.encode(), digest_size=12).hexdigest()}"

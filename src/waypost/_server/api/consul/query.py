@@ -124,7 +124,10 @@ class ConsulQuery:
 
     @property
     def is_cached(self) -> bool:
-        """Whether the client accepts a cached response. This node's replica serves as the cache."""
+        """Whether the request has the ``cached`` parameter.
+
+        This node's local data acts as the cache.
+        """
         return "cached" in self._values
 
     @property

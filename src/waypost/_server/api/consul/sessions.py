@@ -23,9 +23,9 @@ from waypost.errors import Invalid, UnknownLockSession
 _LOCK_DELAY_NS: Final = 15 * 10**9
 """Consul's default lock delay."""
 _SECONDS_BELOW: Final = 1_000
-"""A numeric lock delay below this value is in seconds, as many clients assume.
+"""The threshold below which a numeric lock delay is interpreted as seconds.
 
-Larger values are in nanoseconds, like a Go duration.
+Many clients send seconds. Larger values are interpreted as nanoseconds, like a Go duration.
 """
 _TTL_NS_MIN: Final = 10 * 10**9
 """Consul's minimum session TTL."""

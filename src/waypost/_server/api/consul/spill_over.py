@@ -1,10 +1,10 @@
-"""Blocking-query indexes for a service that may include instances from other sites.
+"""Compute blocking-query indexes for services that include instances from other sites.
 
-Normally a service's index is a revision. Once the service spills over to another site, no single
-log orders its changes. The index then consists of the time of the change in the high bits and a
-checksum of the instances in the low bits. The time makes the index increase. The checksum lets any
-node decide whether a client is up to date, regardless of the clock of the node that served the
-client before.
+A service's index is normally a revision. When a service spills over, meaning that it also uses
+instances from another site, its changes come from several logs and no single revision orders them.
+The index then has the time of the change in its high bits and a checksum of the instances in its
+low bits. The time ensures that the index increases. The checksum lets any node decide whether a
+client is up to date, even if the client got its index from a node with a different clock.
 """
 
 import time
@@ -16,12 +16,15 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 _CHECKSUMS: Final = 1 << 20
-"""The number of distinct checksums. With 20 bits, time and checksum together stay below 2**53."""
+"""The number of distinct checksum values.
+
+A 20-bit checksum combined with a Unix timestamp stays below 2**53, JavaScript's integer limit.
+"""
 _CACHE_MAX: Final = 100_000
 """The number of cached indexes at which the cache is cleared, to bound its memory."""
 
 TimedIndexes = dict[ServiceName, tuple[object, Revision]]
-"""Maps each spilled-over service to its last returned state and that state's index."""
+"""The last state and time-based index returned for each service that uses other sites."""
 
 
 class SpillTopic:
@@ -60,7 +63,8 @@ class SpillTopic:
                 cached.clear()
             cached[self._name] = state, index
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
-            # The client got the same state from another node, with a different timestamp.
+            # The checksums match, so the client is up to date. Its index may differ only because
+            # another node assigned the timestamp.
             return self._since
         return _next_with(index, max(index, self._since))
 
@@ -79,5 +83,5 @@ class SpillTopic:
 
 
 def _next_with(checksum: int, lowest: Revision) -> Revision:
-    """Return the smallest index from ``lowest`` upward with the checksum in its low bits."""
+    """Return the smallest index of at least ``lowest`` with ``checksum`` in its low bits."""
     return lowest + (checksum - lowest) % _CHECKSUMS

@@ -29,9 +29,10 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 _SPARE: Final = 64
-"""The size of the list cache, and the spare capacity of the service cache.
+"""The number of entries in the list cache, and of extra entries in the service cache.
 
-It keeps the caches useful in a catalog with few services, at little cost in memory.
+The service cache is sized by the number of services, so the extra entries keep it useful in a small
+catalog at little cost in memory.
 """
 
 
@@ -58,7 +59,10 @@ class ConsulState:
         """The topic for any change to services, nodes or checks."""
         self._hosts = InstanceIndex(reads, _host_without_node)
         self.by_failing = InstanceIndex(reads, _failing_of)
-        """An index whose key True maps to the instances that may have a failing check."""
+        """An index of the instances that may have a failing check.
+
+        Look them up with ``find(True)``.
+        """
         self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
@@ -70,10 +74,10 @@ class ConsulState:
         self.timed_indexes: TimedIndexes = {}
 
     def filtered_for(self, reads: ReadView) -> "ConsulState":
-        """Return a copy that reads through a filtered view.
+        """Return a copy that only exposes the data visible through ``reads``.
 
-        The copy shares the topics and the service cache. It has its own list cache, because
-        lists depend on the principal's grants.
+        The copy shares the topics and the service cache. It has its own list cache, because the
+        contents of a list depend on the principal's grants.
         """
         seen = copy.copy(self)
         seen.reads = reads
@@ -130,7 +134,8 @@ class ConsulState:
 
         If ``is_passing`` is true, include only the instances whose checks are all passing.
         """
-        if service == OWN_SERVICE:  # The registry's own nodes need no grant.
+        # Any client may list the registry servers, so skip the access check.
+        if service == OWN_SERVICE:
             return self._encode_entries(service, is_passing=is_passing)
         catalog = self.reads.catalog
         key = service, is_passing, catalog.shows_checks(service), catalog.shows_checks("")
@@ -158,10 +163,11 @@ class ConsulState:
         return self._services.topic(service)
 
     def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
-        """Return the topic of a service, which may be a copy from another site.
+        """Return the blocking-query topic for a service in this datacenter.
 
-        Copies use time-based indexes, because nodes assign different revisions to their copies
-        after the other site has been restored or has lost its data.
+        If the datacenter is a remote site, the topic uses time-based indexes. Revisions are
+        unsuitable there, because local nodes may assign different revisions to the replicated data
+        after the remote site has been restored or has lost its data.
         """
         topic = self.topic(service)
         if not self._is_elsewhere or service == OWN_SERVICE:
@@ -171,12 +177,16 @@ class ConsulState:
 
     def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
         """Return the topic of a name that may resolve to instances at other sites."""
-        self.reads.locate(name)  # Raise Denied now instead of after the wait.
+        # Check access now, so that a denied request fails before it blocks.
+        self.reads.locate(name)
         return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
 
 
 def _host_without_node(record: Record) -> list[str]:
-    """Return the host of an instance without a node. Consul clients see it as the node name."""
+    """Return the instance's host as an index key, or no keys if the instance names a node.
+
+    For an instance without a node, Consul clients see the host as the node name.
+    """
     return [] if record.instance.node else [record.instance.host]
 
 

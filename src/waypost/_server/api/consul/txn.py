@@ -95,14 +95,14 @@ class _CheckForm(CheckForm):
 
 
 class NodeStep(msgspec.Struct):
-    """A ``Node`` operation. Like the structs below, it has folded field names (see ``bodies``)."""
+    """A ``Node`` operation in a transaction request."""
 
     verb: str = ""
     node: _NodeForm = msgspec.field(default_factory=_NodeForm)
 
 
 class ServiceStep(msgspec.Struct):
-    """A ``Service`` operation."""
+    """A ``Service`` operation in a transaction request."""
 
     verb: str = ""
     node: str = ""
@@ -110,7 +110,7 @@ class ServiceStep(msgspec.Struct):
 
 
 class CheckStep(msgspec.Struct):
-    """A ``Check`` operation."""
+    """A ``Check`` operation in a transaction request."""
 
     verb: str = ""
     check: _CheckForm = msgspec.field(default_factory=_CheckForm)
@@ -120,7 +120,11 @@ class NodeAddresses:
     """Tracks node addresses while a transaction's operations are parsed in order."""
 
     def __init__(self, address: Callable[[str], str], servers: dict[str, str]) -> None:
-        """Start from the catalog's ``address`` lookup and the registry's own ``servers``."""
+        """Create the tracker.
+
+        ``address`` looks up a node's address in the catalog. ``servers`` maps the name of each
+        registry server to its host.
+        """
         self.servers = servers
         self._address = address
         self._set: dict[str, str] = {}
@@ -136,7 +140,7 @@ class NodeAddresses:
 
 
 def _needs_address(step: Any) -> bool:
-    """Return True if the step sets a service that inherits its node's address."""
+    """Return True if the operation registers a service that inherits its node's address."""
     if not isinstance(step, ServiceStep):
         return False
     return _VERBS.get(step.verb) == "set" and not step.service.address
@@ -145,7 +149,10 @@ def _needs_address(step: Any) -> bool:
 def _catalog_operation(
     step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses
 ) -> OnNode | OnService | OnCheck | str:
-    """Convert a step to an operation, or return an error message if the step is invalid."""
+    """Convert one entry of the request to a registry operation.
+
+    If the entry is invalid, return an error message instead.
+    """
     try:
         match step:
             case NodeStep():
@@ -342,7 +349,10 @@ def _decode_steps(content: bytes) -> list[_StepForm]:
 
 
 def _part(step: _Step, places: NodeAddresses) -> Part | str:
-    """Convert a step to an operation, or return an error message if the step is invalid."""
+    """Convert one entry of the request to a registry operation.
+
+    If the entry is invalid, return an error message instead.
+    """
     if step is None:
         return "No operation was specified. Set one of KV, Node, Service or Check."
     return _key_operation(step) if isinstance(step, _Kv) else _catalog_operation(step, places)
@@ -358,7 +368,10 @@ def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
 
 
 def _key_operation(step: _Kv) -> KeyOperation | str:
-    """Convert a step to an operation, or return an error message if the step is invalid."""
+    """Convert one entry of the request to a registry operation.
+
+    If the entry is invalid, return an error message instead.
+    """
     key, index = step.key, step.index
     if not key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"
@@ -423,7 +436,10 @@ def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
 
 
 async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) -> list[_Error]:
-    """Return the errors of invalid steps, plus those found by a dry run of the valid steps."""
+    """Return the errors of all operations in a transaction that contains invalid operations.
+
+    The valid operations are executed in a dry run, so that their errors are also reported.
+    """
     await call.make_certain()
     errors = {number: each for number, each in enumerate(made) if isinstance(each, str)}
     others = {number: each for number, each in enumerate(made) if not isinstance(each, str)}

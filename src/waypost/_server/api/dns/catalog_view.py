@@ -14,7 +14,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Record, resolvable
 
 INDEXED_MAX: Final = 50_000
-"""The largest catalog that is indexed by address.
+"""The maximum number of instances for which the reverse lookup index is built.
 
 The index is built synchronously during a query, so a larger catalog would block the event loop for
 too long.
@@ -39,9 +39,11 @@ class CatalogView:
         self._across = reads.across_sites()
         self._by_address = InstanceIndex(reads, _address_of)
         self._servers: tuple[int, dict[str, str]] = (0, {})
-        """A pseudo-revision and the cluster members that it refers to.
+        """The revision of the built-in ``consul`` service, and the cluster members at that
+        revision.
 
-        The pseudo-revision decreases on every membership change.
+        The service is not stored in the catalog, so its revision is synthetic. The revision is
+        decremented on every membership change.
         """
         self._nodes: tuple[object, dict[bytes, list[str]]] = (None, {})
 
@@ -51,7 +53,7 @@ class CatalogView:
 
     @property
     def age_ms(self) -> int:
-        """The maximum age of the data, in milliseconds."""
+        """An upper bound on how stale this node's data is, in milliseconds."""
         return self._reads.age_ms
 
     @property
@@ -60,7 +62,7 @@ class CatalogView:
         return split_host_port(dict(self._reads.servers()).get(self._reads.name, ""))[0]
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """Return the instances of a service by id, or None if it is empty or hidden."""
+        """Return a service's instances by id, or None if it has none or DNS may not expose it."""
         catalog = self._across.catalog
         found = catalog.service(name) if catalog.shows(name) else None
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
@@ -70,19 +72,23 @@ class CatalogView:
         return name != OWN_SERVICE and not self._across.catalog.shows(name)
 
     def awaits_site(self, name: str) -> bool:
-        """Return whether a name resolves to a site whose first snapshot has not arrived."""
+        """Return True if the name refers to a remote site whose data has not been received yet."""
         if not self._across.catalog.shows(name):
             return False
         return any(not site.cluster for site in self._across.locate(name).sites)
 
     def service_revision(self, name: str) -> int | None:
-        """Return the revision of a service's latest change, or None if it is empty or hidden."""
+        """Return the revision of a service's latest change.
+
+        Return None if the service has no instances or DNS may not expose it.
+        """
         catalog = self._across.catalog
         found = catalog.service_revision(name) if catalog.shows(name) else None
         if found is None and name == OWN_SERVICE:
             members = self._members()
             if members != self._servers[1]:
-                self._servers = self._servers[0] - 1, members  # Negative, unlike real revisions.
+                # Use negative numbers, so that they never equal a real catalog revision.
+                self._servers = self._servers[0] - 1, members
             return self._servers[0]
         return found
 

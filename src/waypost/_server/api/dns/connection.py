@@ -22,8 +22,9 @@ CONNECTIONS_MAX: Final = 1_000
 Most queries use UDP, so a low limit is enough and leaves file descriptors for the other APIs.
 """
 BATCH: Final = 64
-"""The number of queries handled before yielding to the event loop, so that a pipelining client
-cannot starve the others.
+"""The number of queries to handle before yielding to the event loop.
+
+The limit prevents a client that pipelines many queries from starving other clients.
 """
 _LENGTH: Final = struct.Struct("!H")
 
@@ -115,7 +116,8 @@ class DnsConnection(asyncio.Protocol):
         self._transport.abort()
 
     def _start_idle_timer(self) -> None:
-        # Abort instead of closing, because a client that is not reading would block the flush.
+        # Use abort() instead of close(). close() waits until the write buffer is flushed, which
+        # never happens if the client has stopped reading.
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self.abort)
 
 

@@ -102,8 +102,8 @@ class Datagrams:
     def on_readable(self) -> None:
         """Answer a batch of pending queries.
 
-        The replies are sent together at the end, so a resolver with many queries wakes up less
-        often.
+        The replies are sent together after the whole batch is processed. A resolver that has sent
+        many queries can then read several replies per wakeup.
         """
         read, reply_to = self._socket.recvfrom, self._reply
         replies: list[tuple[Source, Address, bytes]] = []
@@ -117,7 +117,7 @@ class Datagrams:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
                 break
-            except OSError as error:  # An ICMP error caused by an earlier reply.
+            except OSError as error:  # Usually an ICMP error for a reply that was sent earlier.
                 log.debug("Failed to receive a datagram: %s", error)
                 continue
             reply = reply_to(data)

@@ -71,8 +71,9 @@ class Forwarder:
     ) -> bytes | None:
         """Forward a query and return the reply, or None if no server responds.
 
-        ``end`` is the offset at which the question ends. If every reply is a failure, the first is
-        returned. With ``whole``, a truncated reply is retried over TCP.
+        ``end`` is the offset at which the question section ends. If every server replies with an
+        error, return the first of those replies. If ``whole`` is true and a reply is truncated,
+        repeat the query over TCP.
         """
         failure: bytes | None = None
         self._waiting += 1
@@ -118,7 +119,7 @@ async def _forward_to(
 
 
 def as_ours(reply: bytes) -> bytes:
-    """Prepare an upstream reply for the client by clearing AA and setting RA."""
+    """Clear the authoritative answer flag and set the recursion available flag in a reply."""
     return reply[:2] + _LENGTH.pack(_flags(reply) & ~AA | RA) + reply[4:]
 
 

@@ -133,7 +133,9 @@ def read_query(data: bytes) -> Question | Bad | None:
     labels, at = found
     kind, rr_class = _TYPE_CLASS.unpack_from(data, at)
     end = at + _TYPE_CLASS.size
-    if kind == IXFR:  # Reject IXFR first, because it has an authority record.
+    # Reject IXFR here. An IXFR query contains an authority record, so the next check would report
+    # it as malformed instead of unsupported.
+    if kind == IXFR:
         return Bad(NOTIMP, end)
     if kind == OPT or authorities or extras > _EXTRA_RECORDS_MAX:
         return Bad(FORMERR, end)
@@ -156,7 +158,9 @@ def _read_name(data: bytes) -> tuple[Labels, int] | None:
         if length == 0:
             return tuple(labels), at
         if length > LABEL_BYTES_MAX or at + length > len(data):
-            return None  # The first name in a message cannot be compressed.
+            # The length check also rejects compression pointers. They are invalid here, because the
+            # question is the first name in the message.
+            return None
         labels.append(data[at : at + length].lower())
         at += length
         if at - QUESTION_AT >= NAME_BYTES_MAX:
@@ -180,7 +184,8 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
         kind, size, ttl, length = _RECORD_TAIL.unpack_from(data, at)
         at += _RECORD_TAIL.size + length
         if kind == OPT:
-            if data[start] or edns is not None:  # Only one OPT is allowed, owned by the root.
+            # RFC 6891 allows at most one OPT record, and its name must be the root domain.
+            if data[start] or edns is not None:
                 return Bad(FORMERR, end)
             if ttl >> 16 & 0xFF:
                 return Bad(BADVERS, end, has_edns=True)
@@ -236,7 +241,8 @@ def write_truncated(reply: bytes) -> bytes:
             end += reply[end] + 1
         end += 1 + _TYPE_CLASS.size
     opt = write_opt(0)
-    has_edns = reply[-len(opt) :][:3] == opt[:3]  # Assume OPT is last and has no options.
+    # Detect EDNS without parsing. This assumes that the OPT record comes last and has no options.
+    has_edns = reply[-len(opt) :][:3] == opt[:3]
     header = HEADER.pack(query_id, flags & ~0xF | TC, bool(questions), 0, 0, has_edns)
     return header + reply[QUESTION_AT:end] + (opt if has_edns else b"")
 

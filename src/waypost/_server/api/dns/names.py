@@ -89,7 +89,7 @@ class OfAddress(msgspec.Struct, frozen=True, gc=False):
 
 
 class OfServer(msgspec.Struct, frozen=True, gc=False):
-    """The name of this server as the zone's name server."""
+    """The name ``ns.DOMAIN``, which refers to this name server."""
 
 
 class Apex(msgspec.Struct, frozen=True, gc=False):
@@ -141,7 +141,10 @@ class Names:
         return tuple(map(write_name, self._domains))
 
     def below(self, labels: Labels) -> int:
-        """Return the label count of the longest registry domain that ends the name, or 0."""
+        """Return the number of labels in the longest registry domain that is a suffix of the name.
+
+        Return 0 if the name is outside the registry's domains.
+        """
         sizes = (len(each) for each in self._domains if labels[-len(each) :] == each)
         return max(sizes, default=0)
 
@@ -171,7 +174,10 @@ class Names:
         return OfService(tuple(candidates))
 
     def written(self, labels: Labels, kind: bytes) -> bytes:
-        """Encode a full name in the primary domain, or return b"" if it is not a valid name."""
+        """Encode the name ``LABELS.KIND.DATACENTER.DOMAIN``, using the first configured domain.
+
+        Return empty bytes if the result is not a valid DNS name.
+        """
         labels = (*labels, kind, self._datacenter, *self._domains[0])
         if not all(0 < len(label) <= LABEL_BYTES_MAX for label in labels):
             return b""

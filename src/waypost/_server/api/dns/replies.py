@@ -45,22 +45,25 @@ from waypost._server.api.dns.zone import DnsRecord, Zone, ZoneAnswer, ZoneData
 CACHE_ENTRIES_MAX: Final = 8_192
 """The maximum number of cached replies.
 
-Clients choose the keys, so the cache is cleared when it is full.
+Clients can query any number of distinct names, so the cache needs a limit. It is cleared when the
+limit is reached.
 """
 CACHE_BYTES_MAX: Final = 64 << 20
-"""The maximum estimated cache size.
+"""The limit on the estimated size of the cache, in bytes.
 
-The entry limit alone is not enough, because a large TCP reply takes 1 MiB in all of its orders.
+Limiting the number of entries is not enough, because the cached permutations of one large TCP reply
+can take 1 MiB.
 """
 ORDERS: Final = 16
-"""The number of record orders cached per reply.
+"""The number of permutations of its records that are cached for each reply.
 
-More orders spread load more evenly but use more memory.
+More permutations spread load more evenly but use more memory.
 """
 _RESHUFFLE_EVERY: Final = 8
-"""One cached order is replaced after this many replies, which amortizes the cost of shuffling.
+"""The number of times a cached reply is served before one of its permutations is replaced.
 
-It must be a power of two because it is used as a mask.
+This amortizes the cost of shuffling. The value must be a power of two because it is used as a bit
+mask.
 """
 _RESHUFFLE_EVERY_IF_COSTLY: Final = 64
 """The reshuffle interval for large replies, which cost more to shuffle.
@@ -70,9 +73,10 @@ It must also be a power of two.
 MANY: Final = 256
 """The instance count above which an answer is too expensive to rebuild on every change."""
 PATIENCE_S: Final = 20e-6
-"""How long a stale answer for a large service may be served, per instance.
+"""The time for which a stale answer for a large service may be served, in seconds per instance.
 
-The build time also grows per instance, so this bounds the share of time spent rebuilding.
+The time needed to build an answer is also proportional to the number of instances, so this limits
+the fraction of CPU time that is spent on rebuilding.
 """
 TCP_BYTES_MAX: Final = 65_535
 """The maximum size of a TCP message, whose length prefix has 16 bits."""
@@ -95,9 +99,10 @@ class _CachedReply:
         self.question = question
         self.answer = answer
         self.rest = rest
-        """The query bytes from QTYPE onward.
+        """The bytes of the query from the QTYPE field onward.
 
-        The cache key is lowercased, so these bytes must be compared separately.
+        The cache key is the lowercased query, and lowercasing can make different binary fields look
+        equal. These bytes must therefore be compared separately.
         """
         self.limit = limit
         self.revision = revision
@@ -107,7 +112,10 @@ class _CachedReply:
         """The reply may be served until this time even if it is stale."""
         self.end = question.end
         self.orders: list[tuple[bytes, bytes]] = []
-        """For each order, the header without the id, and the bytes that follow the question."""
+        """The encoded reply for each permutation of the records.
+
+        Each entry holds the header without the query id, and the bytes that follow the question.
+        """
         self.turn = 0
         items = answer.items
         holds = limit // len(items[0].record) + 1 if items else 0
@@ -115,13 +123,13 @@ class _CachedReply:
         if len(items) > MANY and 2 * holds < len(items):
             self.cumulative = list(itertools.accumulate(item.weight for item in items))
         self.is_cheap = len(items) <= MANY or bool(self.cumulative)
-        """True if generating another order is inexpensive."""
+        """True if generating another permutation of the records is inexpensive."""
         self.mask = (_RESHUFFLE_EVERY if self.is_cheap else _RESHUFFLE_EVERY_IF_COSTLY) - 1
         self.size = 512 if len(items) < 2 else ORDERS * min(limit, len(items) * 80)
 
     @property
     def wants_order(self) -> bool:
-        """True if a new order should be generated for this reply."""
+        """True if a new permutation of the records should be generated for this reply."""
         if len(self.answer.items) < 2:
             return not self.orders
         return not self.turn & self.mask or (self.is_cheap and len(self.orders) < ORDERS)
@@ -191,7 +199,7 @@ class Replies:
         return self._render(data, question, ZoneAnswer(code, is_ours=False))
 
     def _next(self, data: bytes, cached: _CachedReply) -> bytes:
-        """Return a cached reply in its next record order."""
+        """Return the cached reply to a query, using the next permutation of its records."""
         cached.turn += 1
         if cached.wants_order:
             self._reshuffle(cached)
@@ -261,7 +269,7 @@ class Replies:
         self._cache_bytes += cached.size
 
     def _reshuffle(self, cached: _CachedReply) -> None:
-        """Generate a new record order, replacing the oldest if there are already ``ORDERS``."""
+        """Cache a new permutation of the records, replacing the oldest if there are ``ORDERS``."""
         items = sampled = cached.answer.items
         if cached.cumulative:
             count = cached.limit // len(items[0].record) + 1
@@ -284,7 +292,10 @@ class Replies:
     def _fit(
         self, question: Question, answer: ZoneAnswer, items: Sequence[DnsRecord], limit: int
     ) -> tuple[bytes, bytes]:
-        """Encode as much of an answer as fits in ``limit`` bytes, as a header and a tail."""
+        """Encode as much of an answer as fits in a reply of ``limit`` bytes.
+
+        Return the header without the query id, and the bytes that follow the question section.
+        """
         opt = write_opt(0) if question.has_edns else b""
         room = limit - question.end - len(opt)
         if answer.takes_one:
@@ -331,10 +342,10 @@ def sample_first(
     count: int,
     random: Callable[[], float],
 ) -> tuple[DnsRecord, ...]:
-    """Return up to ``count`` leading records of a weighted random permutation.
+    """Return up to ``count`` records from the start of a weighted random permutation.
 
-    This avoids shuffling a long list. Skipping duplicates gives the same distribution as
-    ``put_in_order``.
+    This avoids shuffling a long list. Records are sampled by weight and duplicates are skipped,
+    which gives the same distribution as ``put_in_order``.
     """
     sampled: dict[int, None] = {}
     last = len(items) - 1

@@ -28,10 +28,10 @@ BURST_S: Final = 1.0
 It absorbs short bursts without allowing a sustained flood.
 """
 NETWORKS_MAX: Final = 16_384
-"""The maximum number of buckets.
+"""The maximum number of client networks to track.
 
-All buckets are reset at this limit, but forcing a reset costs an attacker more traffic than it
-gains.
+All token buckets are reset when the limit is reached. An attacker gains nothing by forcing a reset,
+because that takes more traffic than the reset allows through.
 """
 _IPV6_NETWORK_BYTES: Final = 7
 """The length of an IPv6 network prefix.
@@ -51,7 +51,11 @@ class ReplyRate:
         """The time at which each network's bucket will be full again."""
 
     def allowed(self, host: str, reply: bytes) -> bytes:
-        """Return the reply unchanged, truncated or empty, depending on the network's rate."""
+        """Apply the rate limit of the client's network and return the reply to send.
+
+        Within the limit, the reply is unchanged. Above the limit, the result is either a truncated
+        reply or empty bytes, which means that no reply is sent.
+        """
         if host.startswith("127.") or host == "::1":
             return reply
         network = _network_of(host)

@@ -105,7 +105,10 @@ class DnsServer:
         return self._tls_listener.address
 
     async def _open(self) -> tuple[str, int] | None:
-        """Bind TCP and UDP. Return None if the random TCP port is in use for UDP."""
+        """Bind the TCP and UDP sockets and return their address.
+
+        Return None if the operating system chose a TCP port that is already in use for UDP.
+        """
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._connected, self._host, self._port)
         try:
@@ -150,8 +153,8 @@ class DnsServer:
         """
         whole = self._registry.unfiltered
         seen = self._registry.anonymous_view(DNS) if mode == "enforced" else whole
-        # DNS exposes no check data, so an identity that may see all services can use the faster
-        # unfiltered view.
+        # If the identity may see all services, use the faster unfiltered view. The filter would
+        # only hide health check details, which DNS never returns.
         self._known.look_at(whole if seen.catalog.shows("") else seen)
         self._replies.forget()
 
@@ -234,7 +237,8 @@ class DnsServer:
             return
         query = write_question(about.target, about.question.kind)
         answer = await forwarder.forward(query, len(query), over_tcp=over_tcp, whole=True)
-        if answer is None or has_failed(answer):  # The target may still exist, so use SERVFAIL.
+        # The CNAME target could not be resolved but may exist, so report a temporary failure.
+        if answer is None or has_failed(answer):
             send(self._replies.refuse(data, about.question, SERVFAIL))
             return
         records = read_records(answer, len(query))

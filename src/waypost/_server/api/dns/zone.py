@@ -59,7 +59,10 @@ from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Record, dotted_name, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
-"""The maximum data age for an NXDOMAIN answer. It is long enough to cover a leader election."""
+"""The maximum staleness of the data at which the node still answers NXDOMAIN.
+
+The limit is long enough that a leader election does not cause SERVFAIL answers.
+"""
 PRIORITY: Final = 1
 """The priority of every SRV record. It is the value that Consul uses."""
 RECORDS_MAX: Final = 4_096
@@ -94,15 +97,15 @@ class ZoneData(Protocol):
 
     @property
     def age_ms(self) -> int:
-        """The maximum age of the data, in milliseconds."""
+        """An upper bound on how stale this node's data is, in milliseconds."""
         ...
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """Return the instances of a service by id, or None if it is empty or hidden."""
+        """Return a service's instances by id, or None if it has none or DNS may not expose it."""
         ...
 
     def awaits_site(self, name: str) -> bool:
-        """Return whether a name resolves to a site whose first snapshot has not arrived."""
+        """Return True if the name refers to a remote site whose data has not been received yet."""
         ...
 
     def hides(self, name: str) -> bool:
@@ -149,8 +152,9 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     depends_on_all: bool = False
     """True if any catalog change invalidates the answer."""
     takes_one: bool = False
-    """True if only one item may be sent, because a name has at most one CNAME (RFC 2181, section
-    10.1).
+    """True if only one of the records may be sent.
+
+    This applies to CNAME records, because a name can have only one (RFC 2181, section 10.1).
     """
     extras: tuple[bytes, ...] = ()
     """Additional records to include regardless of which items are sent."""
@@ -348,7 +352,7 @@ class Zone:
         depends_on_all: bool = False,
     ) -> ZoneAnswer:
         size = self.names.below(question.labels)
-        if not size:  # Reverse names are outside the zone and have no SOA.
+        if not size:  # Reverse lookup names are outside the zone, so omit the SOA record.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
         at = question.offset_of(size)
         owner = bytes((0xC0 | at >> 8, at & 0xFF))

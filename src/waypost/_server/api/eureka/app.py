@@ -101,10 +101,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self._view = CatalogView(self.reads) if view is None else view
 
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
-        """Return a copy of the API that reads through a filtered view.
+        """Return a copy of the API that only exposes the data visible through ``reads``.
 
         A principal that can see all services shares the unfiltered cache. This is safe because
-        Eureka responses contain no check details.
+        Eureka responses contain no health check details, which would require a separate grant.
         """
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
         return EurekaApi(self.registry, reads, view)
@@ -157,7 +157,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
         form, gzip = _form(request), _accepts_gzip(request)
-        # Without quorum, this node could send a delta that is older than the client's data.
+        # A node without quorum may have stale data. The client would apply a stale delta on top of
+        # newer data from another node, so reject the request instead.
         if what == "delta":
             await self.registry.require_majority()
         body = await self._view_for(request).encoded(what, form, gzip=gzip)
@@ -196,7 +197,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
             info.status, info.overridden if override == "UNKNOWN" else override
         )
         if before == ("draining", WHY_OWN_DRAIN) and health != "draining":
-            # The instance took itself out of service, so it may also end the drain.
+            # The instance started this drain itself by reporting OUT_OF_SERVICE, so it is allowed
+            # to end the drain by registering with another status.
             await self.registry.set_health(instance.service, instance.id, health, why)
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
         return Response(status_code=204)
@@ -214,7 +216,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         service, own_id = service_of(app), id_of(instance)
         require(SetHealth(service, own_id, "passing"))
         if self.registry.is_connected(service, own_id):
-            # A native client now owns this id. A 404 would make the Eureka client take it back.
+            # A native client has since registered the same instance id. Report success, because
+            # after a 404 the Eureka client would register again and replace that instance.
             return
         await self.registry.renew(service, own_id)
         record = self.reads.record(service, own_id)
@@ -259,7 +262,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return Response()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
-        """Return an instance's health and reason, ignoring checks. A missing instance passes."""
+        """Return the health and reason that were set on an instance, ignoring its health checks.
+
+        If the instance does not exist, return "passing" with an empty reason.
+        """
         try:
             return self.reads.catalog.declared(self.reads.record(service, instance_id))
         except (UnknownService, UnknownInstance):

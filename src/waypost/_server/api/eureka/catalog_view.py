@@ -51,7 +51,10 @@ from waypost.model import (
 
 Form = Literal["json", "xml"]
 BATCH_SIZE: Final = 100
-"""The number of instances to encode between yields to the event loop, a few milliseconds' work."""
+"""The number of instances to encode before yielding to the event loop.
+
+A batch of this size takes a few milliseconds.
+"""
 _END: Final = b"</instance>"
 
 _encode_json = msgspec.json.Encoder().encode
@@ -66,7 +69,10 @@ _ACTIONS: Final[dict[ChangeKind, Action]] = {
 GZIP: Final = 31
 """The ``wbits`` value that selects the gzip format in zlib."""
 _GZIP_BYTES_MIN: Final = 1_024
-"""The size below which compression saves too little to be worth the handoff to a thread."""
+"""The minimum body size to compress.
+
+Compression runs in a worker thread, and a smaller body does not justify that overhead.
+"""
 _Change = tuple[ServiceName, InstanceId, Action, Record | None]
 
 
@@ -150,9 +156,10 @@ def application(app: str, instances: list[bytes], form: Form) -> bytes:
 def applications(
     revision: Revision, counts: Counter[Status], parts: list[bytes], form: Form
 ) -> list[bytes]:
-    """Wrap encoded applications in an ``applications`` element and return the body's chunks.
+    """Wrap encoded applications in an ``applications`` element and return the body as chunks.
 
-    ``counts`` is the basis of the hash code. For a delta, it must cover the whole registry.
+    ``counts`` is the number of instances in each status, from which Eureka's hash code is computed.
+    Even for a delta, it must count all instances in the registry.
     """
     code = hash_code(counts).encode()
     if form == "xml":
@@ -234,7 +241,7 @@ class CatalogView:
 
     async def _delta(self, form: Form) -> list[bytes]:
         async for _ in self._each():
-            pass  # Warm the cache, because the next step must read one revision without yielding.
+            pass  # Fill the cache first. The code below must read all services without yielding.
         catalog, counts = self._reads.catalog, Counter[Status]()
         revision = catalog.revision
         everything = {name: self._service(name) for name in catalog.service_names()}
@@ -275,7 +282,8 @@ class CatalogView:
         record = (self._reads.catalog.service(service) or {}).get(instance_id)
         if record is None:
             return None
-        # Only a suspect's status depends on the other instances of its service.
+        # A suspect instance is reported as UP only if its service has no healthy instance. The
+        # other instances are not needed in any other case.
         among = self._reads.catalog.records(service) if record.suspect else [record]
         encoded = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
@@ -288,9 +296,10 @@ class CatalogView:
         return None
 
     async def with_address(self, field: str, address: str, form: Form) -> list[bytes]:
-        """Encode the instances whose ``field`` (``vipAddress`` or its secure variant) matches.
+        """Encode the instances that have ``address`` as a VIP address.
 
-        If there are none, return an empty list. After an error, clients would keep their old list.
+        ``field`` is either ``vipAddress`` or ``secureVipAddress``. If no instance matches, encode
+        an empty list. An error response would cause clients to keep their outdated list.
         """
         revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
         names = set(await _services(self._by_address, address))
@@ -309,7 +318,10 @@ class CatalogView:
         return applications(revision, counts, parts, form)
 
     async def _each(self, names: list[ServiceName] | None = None) -> AsyncIterator[ApplicationView]:
-        """Yield an up-to-date view of the named services, or of all, without blocking the loop."""
+        """Yield an up-to-date view of each named service, or of every service if ``names`` is None.
+
+        The event loop gets a chance to run other tasks between batches.
+        """
         if names is None:
             names = self._reads.catalog.service_names()
             for gone in self._shown.keys() - set(names):
@@ -387,8 +399,8 @@ async def _latest(
 ) -> list[_Change]:
     """Return the most recent change to each instance.
 
-    A suspect's status depends on the other instances of its service, so it is reported as modified
-    whenever one of them changes.
+    The status of a suspect instance depends on the other instances of its service. It is therefore
+    reported as modified whenever any instance of that service changes.
     """
     last = {
         (change.record.instance.service, change.record.instance.id): change

@@ -109,7 +109,8 @@ class NacosApi(HttpApi[_Route]):
         token = given.access_token or request.headers.get("accesstoken")
         if is_login_token(bearer := sent_token(request.headers)):
             token = bearer
-            # Remove the header, or it would also be checked as an access token and rejected.
+            # Remove the Authorization header. Otherwise, the common authentication code would treat
+            # the login token as an access token and reject it.
             others = [each for each in request.headers.raw if each[0] != b"authorization"]
             request.scope["headers"] = others
         return [token_hash_of(self._node, token)[0]] if token else []
@@ -169,7 +170,7 @@ class NacosApi(HttpApi[_Route]):
         return self._list(given).hosts(given.cluster_name, given.healthy_only)
 
     async def _all_hosts(self, given: NacosParameters) -> list[ListedHost]:
-        """List hosts for the admin API, which also includes disabled hosts."""
+        """List a service's instances for the admin API, including disabled instances."""
         hosts = [host_of(given.name(), record) for record in self._list(given).records()]
         hosts = [host for host in hosts if given.cluster_name in ("", host.cluster_name)]
         return [host for host in hosts if host.healthy or not given.healthy_only]
@@ -210,7 +211,8 @@ class NacosApi(HttpApi[_Route]):
 
     async def _register(self, given: NacosParameters) -> object:
         if not given.heart_beat:
-            # Catch up first, because the client may have sent its last write to another node.
+            # Wait until this node has applied all committed writes, because the client may have
+            # sent its previous write to another node.
             await self._node.barrier()
             await self._registrations.register(given.name(), given.host(), "", given.sender)
         elif not await self._renew(given):
@@ -236,12 +238,13 @@ class NacosApi(HttpApi[_Route]):
         return {
             "code": _BEAT_OK if is_known or given.beat else _BEAT_UNKNOWN,
             "clientBeatInterval": timeouts_ms(host.metadata)[0],
-            # Request full heartbeats, which contain enough data to register the host again.
+            # Disable Nacos's "light" heartbeats. Only a full heartbeat has enough data to register
+            # the instance again if it has expired.
             "lightBeatEnabled": False,
         }
 
     async def _renew(self, given: NacosParameters) -> bool:
-        """Renew a host's lease. Return False if the host must register again."""
+        """Renew an instance's lease. Return False if the client must register it again."""
         record = await self._registrations.find_latest(given.name(), given.host())
         if record is None or is_orphan(record):
             return False

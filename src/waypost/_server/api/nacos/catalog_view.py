@@ -1,8 +1,8 @@
-"""Render the hosts of a service and the list of service names for Nacos clients.
+"""Render service instances and service names for Nacos clients.
 
-Clients always receive a complete host list. The list is encoded once for all clients, and after a
-change only the affected hosts are encoded again. Draining instances are omitted, just as Nacos
-omits disabled instances.
+Nacos calls an instance a *host*. Clients always receive the complete host list of a service. The
+list is encoded once for all clients, and after a change only the affected hosts are encoded again.
+Draining instances are omitted, just as Nacos omits disabled instances.
 """
 
 import itertools
@@ -36,7 +36,10 @@ _RESTAMP_MS: Final = 1_000
 This limits the encoding work for an unchanged list to once per second.
 """
 CACHE_BYTES_MAX: Final = 48 << 20
-"""The memory limit for all cached host lists together. See ``_Budget`` for the reason."""
+"""The total memory limit for cached host lists.
+
+It prevents a client from exhausting memory by requesting one service under many spellings.
+"""
 _PAYLOADS_MAX: Final = 16
 """The number of payloads cached per list, since each cluster filter needs its own."""
 _LIST_BYTES, _ROW_BYTES = 4_096, 300
@@ -102,7 +105,7 @@ class HostList:
         self._hosts: list[_EncodedHost] | None = None
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
-        """Cached payloads for the current hosts, each with the time at which it is valid."""
+        """The encoded responses and pushes for the current hosts, each with its timestamp."""
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
         """Return the hosts as a JSON array. ``clusters`` is comma-separated, or empty for all."""
@@ -118,8 +121,8 @@ class HostList:
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
         hosts = self.hosts(clusters, healthy_only)
-        # Clients ignore a list unless its timestamp is newer than that of their own copy, which may
-        # have come from another node.
+        # A client ignores a host list unless its timestamp is newer than that of the list it
+        # already has. That list may have come from another node, so use the wall clock.
         self._stamp_ms = max(self._stamp_ms, self._wall_ms())
         return {
             "name": self.name.name,
@@ -145,7 +148,7 @@ class HostList:
         return payload
 
     def push(self, clusters: str) -> tuple[str, bytes]:
-        """Return the id and payload of a push. The id only changes when the hosts change."""
+        """Return the id and payload of a push message. The id changes only with the host list."""
         self._refresh()
         push_id = f"{self._push_id}:{clusters}"
         stamp_ms, payload = self._payloads.get(clusters, (-1, b""))
@@ -188,7 +191,8 @@ class HostList:
         self._revisions, known = revisions, self._by_row
         self._by_row = {row: known.get(row) or self._encode(unpack(row)) for row in self._rows()}
         hosts = list(filter(None, self._by_row.values()))
-        # Fall back to suspect instances, as every other API does.
+        # If no instance is healthy, report suspect instances as healthy. The other APIs use the
+        # same fallback.
         if not any(host.healthy for host in hosts):
             trusted = [msgspec.structs.replace(each, suspect=False) for each in self.records()]
             hosts = list(filter(None, map(self._encode, trusted)))
@@ -206,9 +210,10 @@ class HostList:
         host = host_of(self.name, record)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
-            return None  # Dubbo 3.3 calls every host in a push, even an unhealthy one.
-        # The Node.js client requests the DEFAULT cluster implicitly. It would otherwise miss
-        # instances that were registered with a zone through another API.
+            return None  # Omit it, because Dubbo 3.3 sends calls even to unhealthy hosts.
+        # The Node.js client only requests the DEFAULT cluster unless configured otherwise. Add
+        # instances registered through other APIs to that cluster, or the client would miss those
+        # that have a zone.
         clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
         return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
 
@@ -240,7 +245,10 @@ class _HostsAcrossSites(HostList):
 
 
 def _split(reads: ReadView, name: NacosName) -> tuple[NacosName, str]:
-    """Split a trailing site off a name. The site is empty if the name does not end in one."""
+    """Split a name such as ``orders.b`` into the service name and the site.
+
+    If the name does not end in a known site, return it unchanged with an empty site.
+    """
     bare, _, site = name.name.rpartition(".")
     if bare.strip() and site in reads.site_names:
         return read_name(name.namespace, name.group, bare), site
@@ -251,10 +259,10 @@ class CatalogView:
     """Provides the host lists and service names that a principal may see."""
 
     def __init__(self, reads: ReadView, wall_ms: Callable[[], int]) -> None:
-        """Create the view from unfiltered ``reads``.
+        """Create the view from the unfiltered ``reads``.
 
-        The view applies grants itself, because a grant for a Nacos name covers both its plain and
-        its hashed service.
+        The view checks grants itself. A Nacos name can map to two Waypost services, one with a
+        plain name and one with a hashed name, and a grant for the plain name must cover both.
         """
         self._reads = reads
         self._across = reads.across_sites()
@@ -299,7 +307,7 @@ class CatalogView:
 
 
 def page_of(names: list[str], number: int, size: int) -> list[str]:
-    """Return one page of names. Pages start at 1, and 0 also means the first, as in Nacos."""
+    """Return one page of names. Page numbers start at 1, and 0 is treated as 1, as in Nacos."""
     if size < 0:
         raise Invalid(f"The pageSize must not be negative, but it is {size}.", field="pageSize")
     start = max(number - 1, 0) * size
@@ -307,9 +315,10 @@ def page_of(names: list[str], number: int, size: int) -> list[str]:
 
 
 def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName, ...]:
-    """Return the services behind a Nacos name that the principal may resolve.
+    """Return the Waypost services for a Nacos name that the principal may resolve.
 
-    A grant for the plain service also covers the hashed service.
+    A Nacos name can map to a service with a plain name and a service with a hashed name. A grant
+    for the plain name covers both.
     """
     if principal is None or not principal.is_limited:
         return name.services

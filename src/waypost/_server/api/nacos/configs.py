@@ -16,7 +16,10 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Rejected
 
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
-"""The content formats, indexed by a key's flags. The flags are stored, so only append here."""
+"""The content formats. A key's flags field stores an index into this tuple.
+
+The indexes are persisted, so new formats must be added at the end.
+"""
 _MD5_OF_MISSING: Final = ("0", md5(usedforsecurity=False).hexdigest())
 _NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
 
@@ -47,7 +50,8 @@ def query(
         "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
         "encryptedDataKey": "",
         "md5": md5_of(pair),
-        # Keys have no timestamp, but the revision also increases with each change.
+        # Keys have no modification time. Use the revision instead, which also increases with each
+        # change.
         "lastModified": pair.revision,
     }
 

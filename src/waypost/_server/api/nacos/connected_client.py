@@ -58,13 +58,23 @@ NACOS: Final = "nacos"
 UNREAD_BYTES_MAX: Final = 4 << 20
 """The limit on buffered request bytes per connection, equal to gRPC's default message limit."""
 PYTHON_LEASE_MS: Final = 40_000
-"""The lease for nacos-sdk-python 3.2, which reconnects quickly but only re-registers every 30 s."""
+"""The lease duration for Python clients.
+
+nacos-sdk-python 3.2 reconnects quickly but only re-registers its instances every 30 s, so the lease
+must be longer than that.
+"""
 _SET_UP_NS: Final = 20_000_000_000
-"""The time a new connection has to send its setup request, so that idle ones don't pile up."""
+"""The time limit for a new connection to send its setup request.
+
+It keeps unused connections from accumulating.
+"""
 _PING_NS: Final = 20_000_000_000
-"""The idle time before a client is pinged. It leaves 10 s to reply before ``_SILENT_NS``."""
+"""The idle time after which the server pings a client.
+
+The client then has 10 s to reply before the connection is closed at ``_SILENT_NS``.
+"""
 _SILENT_NS: Final = 30_000_000_000
-"""The idle time before a connection is closed. Healthy clients send a check every 5 s."""
+"""The idle time after which a connection is closed. Clients send a health check every 5 s."""
 _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
@@ -87,7 +97,10 @@ class ConnectedClient(GrpcConnection):
         self._login: tuple[str, int, Principal | None] = ("", 0, None)
         """The most recent login token, its expiry time in Unix milliseconds, and its principal."""
         self._principals: dict[bytes | None, Principal | None] = {}
-        """Every principal used on this connection, by token hash. A client may log in late."""
+        """The principals that have used this connection, keyed by token hash.
+
+        There can be several, because a client may send requests before it logs in.
+        """
         self._sessions: dict[Principal | None, SessionId] = {}
         self._writes = WriteQueue()
         self._standby: Standby | None = None
@@ -110,7 +123,7 @@ class ConnectedClient(GrpcConnection):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self.is_closed = True
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
-            self.last_contact_ns = now_ns  # The lease starts to run out now.
+            self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
         self._server.clients.discard(self)
         self._client_info.leave()
         self.hold_unread(0)
@@ -119,7 +132,8 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()
-        # A client that leaves a node without quorum is probably failing over, so keep its sessions.
+        # Remove the client's instances, unless this node has lost quorum. In that case the client
+        # is probably failing over to another node and still needs them.
         if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
             self._server.run(self._end_sessions())
 
@@ -159,7 +173,8 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = Subscriber(self._server.pusher, self)
             if "Python" in (received.client_version or ""):
                 self._lease_ms = PYTHON_LEASE_MS
-            # Clients without an ability table do not understand the acknowledgement.
+            # Only acknowledge the setup if the client sent an ability table. Older clients send
+            # none and do not understand the acknowledgement.
             if received.ability_table is not None:
                 self.push(_SETUP_ACK)
 
@@ -227,7 +242,8 @@ class ConnectedClient(GrpcConnection):
             return self._subscribe(self._subscriber, request, principal)
         if type(request) is payloads.ConfigQueryRequest:
             return success(kind, **configs.query(self._server.registry, request, principal))
-        # HTTP/2's stream limit does not count canceled calls that are still running.
+        # Enforce the limit here as well. HTTP/2 stops counting a call once the client cancels it,
+        # even though the server is still processing it.
         if self._in_flight >= CALLS_MAX:
             raise Overloaded(
                 f"This connection already has {CALLS_MAX} requests in flight. Wait for their "
@@ -321,7 +337,11 @@ class ConnectedClient(GrpcConnection):
     async def _listen(
         self, request: payloads.ConfigBatchListenRequest, principal: Principal | None
     ) -> list[dict[str, str]]:
-        """Update configuration subscriptions, and return those whose client copy is outdated."""
+        """Add or remove subscriptions to configurations.
+
+        Return the subscribed configurations whose MD5 hash differs from the hash that the client
+        sent.
+        """
         changed: list[dict[str, str]] = []
         reads = self._server.registry.view(principal)
         async for known in cooperatively(request.config_listen_contexts or ()):
@@ -348,7 +368,8 @@ class ConnectedClient(GrpcConnection):
     async def _write_in_turn(
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
-        # The slow path below hits the same error and reports it.
+        # Try the fast path first. Errors can be ignored here, because ``_respond_later`` below runs
+        # into the same error and reports it to the client.
         with contextlib.suppress(WaypostError):
             if not self.is_closed and self._offer(call, request, principal):
                 return
@@ -381,8 +402,8 @@ class ConnectedClient(GrpcConnection):
         except WaypostError:
             self.send_away()  # After reconnecting, the client registers all of its instances again.
 
-    # The fast path for registrations, which needs no task. The log calls ``completed`` or
-    # ``failed``.
+    # The fast path for registrations. It submits the write without creating an asyncio task, and
+    # the node calls ``completed`` or ``failed`` with the result.
 
     def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
         if type(request) is not InstanceRequest:
@@ -422,7 +443,7 @@ class ConnectedClient(GrpcConnection):
     async def _session_of(self, principal: Principal | None) -> SessionId:
         """Return the principal's session, opening it on first use.
 
-        Clients that never register therefore cause no log writes.
+        Opening a session requires a log write, which this avoids for clients that never register.
         """
         if principal not in self._sessions:
             node, lease_ms = self._node, self._lease_ms

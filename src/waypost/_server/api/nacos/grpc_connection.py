@@ -27,9 +27,15 @@ log = logging.getLogger("waypost.api.nacos")
 CALLS_MAX: Final = 128
 """The limit on concurrent calls per connection. RFC 9113 recommends at least 100."""
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""The amount of unsent data at which a client counts as slow, which bounds its buffer."""
+"""The amount of unsent data above which a client is considered slow.
+
+The server stops processing a slow client's requests, which limits the size of the send buffer.
+"""
 _BATCH_SIZE: Final = 64
-"""The number of reads processed per batch, which bounds the delay of the first response."""
+"""The number of socket reads to process before the responses are sent.
+
+A larger batch would delay the response to its first request for longer.
+"""
 _UNARY: Final = (b":path", b"/Request/request")
 _STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -90,7 +96,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
         self._expected: set[int] = set()
-        """The ids of the calls that can still deliver a message."""
+        """The HTTP/2 stream ids of the calls on which the client may still send a message."""
         self._unread: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_paused = False
@@ -105,12 +111,15 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def hold_unread(self, size: int) -> None:
-        """Account for ``size`` buffered request bytes, or raise an error if over the limit."""
+        """Record that ``size`` request bytes are buffered.
+
+        Raise an error if this exceeds the limit.
+        """
 
     # Sending
 
     def is_slow(self) -> bool:
-        """Return True if the client must read its pending data before more is sent."""
+        """Return True if the client is not reading fast enough, so no more data should be sent."""
         if not self._is_paused and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
             self.write(self.serialize())
             if self._http2.queued_body_size() > UNSENT_BYTES_MAX:

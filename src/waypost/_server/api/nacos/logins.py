@@ -50,11 +50,12 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
 
 
 def _keys(node: Node) -> list[bytes]:
-    """Return the keys that are valid for signatures, starting with the current one.
+    """Return the keys that can verify a login token. The first key also signs new tokens.
 
-    The previous cluster secret is included, because most clients do not log in again after a
-    rejection. A node without a secret uses a random key. The token hash alone would not be a safe
-    key, because backups contain it.
+    The key derived from the previous cluster secret is included so that tokens survive a secret
+    rotation, because most clients do not log in again when their token is rejected. A node without
+    a secret uses a random key. Signing with the token hash alone would be unsafe, because backups
+    contain that hash.
     """
     previous = node.keys.previous
     return node.operator_keys + ([] if previous is None else [previous.operator_key])

@@ -88,7 +88,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
 async def read_parameters(request: Request) -> NacosParameters:
     request.scope["body"] = form = await read_body(request, FORM_BYTES_MAX)
-    # curl does not percent-encode form data.
+    # Percent-encode the form here, because curl sends form data without encoding it.
     encoded = quote(form, safe=string.punctuation).encode()
     pairs = query_pairs(request.scope["query_string"] + b"&" + encoded)
     given = {name: value for name, value in pairs if value}

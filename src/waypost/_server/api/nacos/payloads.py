@@ -125,7 +125,10 @@ class ConfigId(Message, frozen=True, kw_only=True):
     data_id: str | None = None
 
     def as_sent(self) -> dict[str, str]:
-        """Return the id fields in the client's spelling, the only one that it recognizes."""
+        """Return the tenant, group and data id exactly as the client sent them.
+
+        The client would not recognize the configuration if these values were normalized.
+        """
         return {
             "tenant": self.tenant or "",
             "group": self.group or "",
@@ -212,7 +215,11 @@ def split_payload(payload: bytes) -> tuple[Header, bytes]:
 
 @functools.lru_cache(4_096)
 def _header_before(head: bytes, body_size: int) -> Header | None:
-    """Parse the bytes before a body of this size, or return None for an unusual layout."""
+    """Parse the header from ``head``, the part of a payload that precedes the JSON body.
+
+    Return None if ``head`` does not end with the protobuf tags for a body of ``body_size`` bytes.
+    The caller must then parse the whole payload.
+    """
     if not head.endswith(tags := _body_tags(body_size)):
         return None
     return _read_metadata(FieldValues(head.removesuffix(tags), _FIELDS_MAX).octets(_METADATA))
@@ -245,7 +252,11 @@ def payload_of(type_name: str, body: object) -> bytes:
 
 
 def success(request: type[Message], **fields: object) -> bytes:
-    """Encode a success response. As in Nacos, it has no request id, since gRPC matches it."""
+    """Encode a success response.
+
+    As in Nacos, the response has no request id, because gRPC already associates it with its
+    request.
+    """
     body = {"resultCode": 200, "errorCode": 0, "success": True, **fields}
     return payload_of(_RESPONSES[request], body)
 

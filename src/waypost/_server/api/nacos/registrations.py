@@ -43,7 +43,10 @@ _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
 def owner_of(rows: Iterable[Row]) -> NacosName | None:
-    """Return the Nacos name of the oldest instance that was registered with one."""
+    """Return the Nacos name that owns a service, or None if no Nacos client has registered in it.
+
+    The owner is the name used by the oldest instance that was registered through the Nacos API.
+    """
     for row in rows:
         if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
             return name_of(instance)
@@ -71,9 +74,10 @@ class Registrations:
         return None
 
     async def find_latest(self, name: NacosName, host: Host) -> Record | None:
-        """Find a host in order to change it, or raise ``Denied`` if that is not allowed.
+        """Look up the current record of an instance that the client wants to change.
 
-        Catch up with the leader first, because the host may have just registered at another node.
+        Wait for all committed writes first, because the instance may have just been registered
+        through another node. Raise ``Denied`` if the principal may not change the instance.
         """
         await self._node.barrier()
         record = self.find(name, host)
@@ -87,8 +91,8 @@ class Registrations:
         Return an empty list if the registration may need more than one write.
         """
         usual = self._node.catalog.services.by_name.get(name.plain or name.hashed)
-        # Fast path: the host is usually new or owned by this session, which can be checked without
-        # decoding its row.
+        # Usually the instance is either new or already belongs to this session. Both cases can be
+        # detected without decoding the stored row, which is faster.
         if usual is not None:
             instance = instance_of(name, host, usual.name)
             row = usual.rows.get(instance.id)
@@ -108,7 +112,8 @@ class Registrations:
         service = self._service_of(name) if before is None else before.instance.service
         await self._put(name, host, service or name.plain, session, sender)
         owner = name if service else _owner_in(self._node.catalog.services.by_name.get(name.plain))
-        # Another Nacos name claimed the plain service concurrently, so move to the hashed one.
+        # A different Nacos name maps to the same plain service name and was registered first. Move
+        # this instance to the service with the hashed name, which is unique to its Nacos name.
         if owner not in (name, None):
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
@@ -146,11 +151,13 @@ class Registrations:
             await self._registry.deregister(*key_of(record))
 
     async def remove_unless_alive(self, record: Record) -> None:
-        """Remove a record that may belong to the client's previous connection to another node.
+        """Deregister an instance whose session may belong to a connection on another node.
 
-        Only that node can determine whether the connection is still open. The record is first
-        detached from its session, so that an open connection puts it on standby and registers it
-        again.
+        The session may be left over from this client's previous connection, or it may belong to
+        another client that is still connected. Only the other node can distinguish the two cases.
+        The instance is therefore detached from its session before it is removed. If the connection
+        is still open, that node notices the takeover and registers the instance again (see
+        ``Standby``).
         """
         if not self._registry.is_connected(*key_of(record)):
             await self.remove(record)
@@ -180,7 +187,10 @@ class Registrations:
             await self._write(commands)
 
     def _service_of(self, name: NacosName) -> ServiceName:
-        """Return the service for a name's new instances, or "" if its plain name is unclaimed."""
+        """Return the Waypost service in which to register new instances of a Nacos name.
+
+        Return an empty string if the plain service name is available but no Nacos name owns it yet.
+        """
         if not name.plain:
             return name.hashed
         by_name = self._node.catalog.services.by_name
@@ -198,7 +208,9 @@ class Registrations:
             await self._write(_commands(name, host, service, before, session))
             return
         if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
-            # Keep the host in its gRPC session, because that client would not renew a lease.
+            # The instance was registered over a gRPC connection that is still open. Keep it in that
+            # session instead of giving it a lease, because the gRPC client would not renew the
+            # lease.
             await self.update(name, before, host, is_by_operator=False)
             return
         checks: tuple[Check, ...] | None = None

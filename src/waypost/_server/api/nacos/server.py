@@ -22,7 +22,10 @@ from waypost.errors import Unavailable
 
 PORT_OFFSET: Final = 1_000
 _TICK_S: Final = 1.0
-"""The interval for checking timeouts and unacknowledged pushes, which all take several seconds."""
+"""The interval between checks for timeouts and unacknowledged pushes.
+
+All of these timeouts are several seconds long, so checking once per second is precise enough.
+"""
 
 log = logging.getLogger("waypost.api.nacos")
 

@@ -1,9 +1,9 @@
-"""Restore a connection's registrations after the connection that took them over goes away.
+"""Register an instance again after the connection that took it over has removed it.
 
 Several connections can register the same address, for example workers that share a port, or the old
-and the new process during a restart. Nacos stores a separate host for each connection. Waypost
+and the new process during a restart. Nacos stores a separate instance for each connection. Waypost
 stores one record, which belongs to the most recent connection. The other connections remain on
-standby and register again when that record is removed.
+standby and register the instance again when that record is removed.
 """
 
 from collections.abc import Callable
@@ -22,9 +22,10 @@ from waypost.model import InstanceId, Record, ServiceName
 
 
 class Standby:
-    """The superseded records of one connection.
+    """The instances of one connection that another connection has taken over.
 
-    It watches their services and calls ``on_change`` when ``take_due`` may have work to return.
+    This class watches the services of those instances. It calls ``on_change`` when an instance may
+    need to be registered again, and the caller then gets the commands from ``take_due``.
     """
 
     is_slow = False
@@ -67,7 +68,8 @@ class Standby:
             elif held.session == own.session:
                 self.forget(instance_id)
             elif own.health == "draining" != held.health and own.why != WHY_DISABLED:
-                # An operator has ended the drain.
+                # The instance is no longer draining in the catalog. Update the saved record, so
+                # that registering it again does not restore the drain.
                 self._records[instance_id] = replace(own, health="passing", why="")
         self._update_watches()
         return due

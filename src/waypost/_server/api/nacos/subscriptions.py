@@ -26,9 +26,10 @@ from waypost.errors import Overloaded
 REPEAT_NS: Final = 3_000_000_000
 """The time before an unacknowledged push is resent, equal to Nacos's default request timeout."""
 _GATHER_S: Final = 0.01
-"""The pause between rounds of pushes.
+"""The pause between batches of push messages.
 
-The first change is pushed immediately, and the rest of a burst is merged into the next round.
+The first change is pushed immediately. Changes that occur during the pause are combined into the
+next batch.
 """
 
 
@@ -102,7 +103,8 @@ class ServiceSubscription(PushSubscription):
             self._reads.begin_watch(service, self, self._revision, WatchOptions(confirms=True))
             for service in self._hosts.services
         ]
-        # Always push, because a client that resubscribes after a failover ignores the response.
+        # Always send an initial push. A client that resubscribes after a failover ignores the host
+        # list in the subscribe response.
         self.changed()
 
     def end(self) -> None:
@@ -188,7 +190,7 @@ class Subscriber:
             return
         subscription.is_due = False
         push_id, payload = subscription.next_push()
-        if push_id == subscription.push_id:  # The change is not visible to Nacos clients.
+        if push_id == subscription.push_id:  # Nothing visible to the client has changed.
             subscription.confirm()
             return
         subscription.push_id, subscription.pushed_ns = push_id, self.pusher.clock()

@@ -16,7 +16,7 @@ class WriteQueue:
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], Awaitable[None]]] = []
-        """The queued writes, of which the first is running.
+        """The queued writes. The first entry is the write that is currently running.
 
         This is a list because an empty deque would cost 600 bytes per connection.
         """

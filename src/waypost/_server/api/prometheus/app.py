@@ -37,7 +37,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
     def filtered_for(self, reads: ReadView) -> "PrometheusApi":
-        """Return a new API for the filtered view. There is no cache to share."""
+        """Return a new API that only exposes the data visible through ``reads``."""
         return PrometheusApi(reads)
 
     def unknown_route(self, path: str) -> UnknownRoute:
@@ -57,7 +57,8 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         )
         services = map(validate_service, params.all("service"))
         names = list(dict.fromkeys(services))
-        # Don't spill over to other sites, or two sites would scrape the same instance.
+        # List the instances of only one site, without falling back to other sites. Otherwise, the
+        # Prometheus servers of two sites would scrape the same instance.
         reads = self.reads.at_site(params.one("site"))
         await reads.make_fresh(Resolve(""))
         names = names or [each.service for each in (await reads.list_from()).services]

@@ -77,8 +77,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             subscription.wildcard = False
         subscription.drop(names)
         for name in names:
-            # The client cannot determine whether the wildcard still covers the resource, so resend
-            # it or report it as removed.
+            # If the wildcard subscription still includes the resource, the client has no way to
+            # know that. Send the resource again or report it as removed.
             if subscription.covers(name) and name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
                 subscription.dirty[name] = None

@@ -87,7 +87,8 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
             continue
         address = (host, record.instance.port)
         other = by_address.get(address)
-        # If two instances share an address, prefer the healthier and then the newer instance.
+        # If two instances share an address, keep the healthier instance. If their health is equal,
+        # keep the instance that changed most recently.
         if other is None or (-health, record.revision) > (-other[0], other[1].revision):
             by_address[address] = (health, record)
     weights = _weights([record.instance.weight for _, record in by_address.values()])

@@ -22,7 +22,10 @@ _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError
 
 
 def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
-    """Decode a request and the client's name, which may be empty after the first request."""
+    """Decode a request and return it with the client's name.
+
+    The name may be empty, because clients only have to send it in the first request of a stream.
+    """
     message = _parsed(_discovery.DiscoveryRequest, data)
     request = SotwRequest(
         kind=message.type_url,
@@ -35,7 +38,10 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
 
 
 def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
-    """Decode a request and the client's name, which may be empty after the first request."""
+    """Decode a request and return it with the client's name.
+
+    The name may be empty, because clients only have to send it in the first request of a stream.
+    """
     message = _parsed(_discovery.DeltaDiscoveryRequest, data)
     request = DeltaRequest(
         kind=message.type_url,

@@ -41,8 +41,10 @@ EDS: Final[Kind] = _PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 IN_ORDER: Final = (CDS, EDS, LDS, RDS)
 """The resource types in the order in which updates are sent."""
 FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
-"""The types for which a state-of-the-world response lists all resources, so that omitting a
-resource deletes it. Responses of the other types contain only changes and cannot delete resources.
+"""The resource types for which a state-of-the-world response must list every resource.
+
+Omitting a resource from such a response deletes it on the client. Responses for the other types
+contain only the changed resources and cannot delete any.
 """
 CONNECT_TIMEOUT_S: Final = 5
 """The timeout for connecting to an instance. It matches Envoy's default."""
@@ -63,8 +65,9 @@ _NAMES_PER_SERVICE_MAX: Final = 64
 Clients can append any port to a service name, so the number of names is otherwise unbounded.
 """
 _WARNED_MAX: Final = 1_000
-"""The maximum number of services for which the host name warning is logged, which bounds the log
-output and the memory used to track it.
+"""The maximum number of services for which ``_warn_unreachable`` logs a warning.
+
+The limit bounds both the log output and the memory used to track the warnings.
 """
 
 
@@ -154,7 +157,8 @@ def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
         # Disable Envoy's panic mode, which sends traffic to unhealthy instances when few are
         # healthy. The registry already limits mass evictions and has its own fallback.
         common_lb_config={"healthy_panic_threshold": {"value": 0}},
-        # Make Envoy use the downstream protocol (HTTP/1 or HTTP/2, including gRPC) upstream.
+        # Make Envoy connect to the instance with the same protocol (HTTP/1 or HTTP/2) that its own
+        # client used. gRPC calls need HTTP/2.
         typed_extension_protocol_options={_HTTP: _packed(_HttpOptions(**_DOWNSTREAM_PROTOCOL))},
     )
     return _encoded(cluster)
@@ -210,7 +214,7 @@ class ResourceCache:
         if not service:
             return None
         records = self._catalog().service(service)
-        if records is None:  # Don't cache these, because unknown names are unbounded.
+        if records is None:  # Don't cache, because clients can request any number of names.
             return encode_resource(kind, name, service, ())
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, name))
@@ -227,7 +231,8 @@ class ResourceCache:
         service = service_of(name)
         catalog = self._catalog()
         is_known = name == name_of(service) and catalog.service(service) is not None
-        return is_known and service in catalog.granted_as(service)  # Excludes 'orders.SITE' names.
+        # A name such as 'orders.SITE' only selects one site of a service, so it is not listed.
+        return is_known and service in catalog.granted_as(service)
 
     def names(self) -> list[str]:
         """Return the resource names of all services, for wildcard subscriptions."""
@@ -242,11 +247,11 @@ class ResourceCache:
         self._cache.clear()
 
     def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
-        """Return a view of this cache that omits the services hidden by ``catalog``."""
+        """Return a view of this cache that only exposes the services visible in ``catalog``."""
         return FilteredResources(self, catalog)
 
     def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
-        """Log a warning, once per service, if instances are omitted for having a host name."""
+        """Log a warning, once per service, if an instance's host is not an IP address."""
         named = [host for host in hosts if not numeric(host)]
         if named and service not in self._warned and len(self._warned) < _WARNED_MAX:
             self._warned.add(service)

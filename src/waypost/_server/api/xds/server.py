@@ -47,11 +47,15 @@ _OPTIONS: Final = (
     ("grpc.server_handshake_timeout_ms", 10_000),
 )
 _FILES_SHARE: Final = 16
-"""xDS connections may use 1/16 of the open-file limit. gRPC accepts them outside the node's own
-accounting, so they need a fixed share.
+"""The divisor that limits xDS connections to 1/16 of the open-file limit.
+
+The gRPC library accepts these connections itself, so the node cannot count them together with its
+other connections and reserves a fixed share instead.
 """
 _STOP_S: Final = 0.2
-"""The grace period for gRPC on shutdown. It is short because xDS streams never finish on their own.
+"""The gRPC server's grace period on shutdown.
+
+It is short because xDS streams never finish on their own, so waiting longer would not help.
 """
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -137,7 +141,7 @@ class XdsServer:
             await self._front.close()
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """Apply a mode or identity change, closing the streams whose access has changed."""
+        """Apply a change to the auth mode or an identity, closing the streams that it affects."""
         self.mode = mode
         self.streams.wake_all()
 
@@ -177,7 +181,9 @@ class XdsServer:
             return self.streams.cache
         seen = self._registry.view(principal).across_sites()
         if seen.catalog.shows(""):
-            return self.streams.cache  # xDS exposes no check data to filter.
+            # The principal may see all services, and xDS responses contain no health check details,
+            # so there is nothing to filter.
+            return self.streams.cache
         return self.streams.cache.filtered_by(lambda: seen.catalog)
 
     @property
@@ -188,7 +194,8 @@ class XdsServer:
     async def make_fresh(self, version: str) -> None:
         """Wait until this node has reached the version that the client last received."""
         cluster, _, revision = version.rpartition(".")
-        # A single node cannot lag behind. A lower revision there means that it lost its state.
+        # Only wait in a multi-node cluster. A single node cannot lag behind, so if its revision is
+        # lower than the client's, it has lost its data and would never catch up.
         if cluster == self._node.cluster and revision.isdecimal() and self._node.native_addresses:
             await self._registry.unfiltered.make_fresh(Resolve("", min_revision=int(revision)))
 

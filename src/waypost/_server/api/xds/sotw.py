@@ -32,8 +32,9 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
     names: tuple[str, ...]
     nonce: str = ""
     version: str = ""
-    """The version of the last response that the client accepted, possibly from another stream or
-    node.
+    """The version of the last response that the client accepted.
+
+    The client may have received that response on an earlier stream or from another node.
     """
     error: str | None = None
 
@@ -46,7 +47,10 @@ class _SotwSubscription(Subscription[Resource]):
     def __init__(self, kind: Kind) -> None:
         super().__init__(kind)
         self.has_named = False
-        """True if the client has ever listed a name. Until then, an empty list is a wildcard."""
+        """True if the client has ever requested a resource by name.
+
+        Until then, an empty list of names means a wildcard subscription.
+        """
         self.has_responded = False
 
 
@@ -91,7 +95,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
             subscription.dirty.update(dict.fromkeys(dropped))
         subscription.add([name for name in wanted if name not in subscription.names])
         for name in [name for name in subscription.sent if not subscription.covers(name)]:
-            del subscription.sent[name]  # The client drops it without being notified.
+            del subscription.sent[name]  # The client discards unsubscribed resources by itself.
 
     def _compose(self, kind: Kind) -> Response | None:
         subscription = self._subscriptions.get(kind)

@@ -114,7 +114,9 @@ class Subscription(Generic[_Sent]):
         """Start a wildcard subscription."""
         self.wildcard = True
         self.owes = True
-        if self.kind == CDS:  # Only clusters are listed. The listeners only work for gRPC.
+        # A wildcard subscription only receives clusters. The listeners are API listeners for gRPC
+        # clients, which request them by name.
+        if self.kind == CDS:
             self.dirty.update(dict.fromkeys(source.names()))
 
     def covers(self, name: str) -> bool:

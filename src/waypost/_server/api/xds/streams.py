@@ -1,8 +1,8 @@
 """Fan out the changes from one registry watch to all open xDS streams.
 
-Changes are delivered in rounds. A round wakes a few streams per event loop iteration, and is
-followed by a pause at least as long as the round itself. Pushing to thousands of clients therefore
-adds little latency to other requests.
+Changes are delivered in *rounds*. A round is one pass that notifies all affected streams. It wakes
+only a few streams per event loop iteration, and is followed by a pause at least as long as the
+round itself. Pushing to thousands of clients therefore adds little latency to other requests.
 
 Every change is passed to the ``touch`` method of every open stream.
 """
@@ -30,10 +30,12 @@ log = logging.getLogger("waypost.api.xds")
 STREAMS_MAX: Final = 4_096
 """The maximum number of open streams.
 
-Every round visits all streams, so the limit bounds the work per round.
+Each batch of changes is checked against every stream, so the limit bounds the work per batch.
 """
 ROUND_S: Final = 0.01
-"""The minimum pause between rounds. It coalesces bursts of changes without adding noticeable delay.
+"""The minimum pause after a batch of changes has been pushed to the streams.
+
+The pause combines bursts of changes into one update without adding noticeable delay.
 """
 WOKEN_AT_ONCE: Final = 8
 """The number of streams woken per event loop iteration.
@@ -104,7 +106,11 @@ class XdsStreams:
             self.cache.forget_all()
 
     def refusal(self, refusal: Nack, client: str) -> None:
-        """Count a NACK. Log each distinct error once, because many clients report the same."""
+        """Count a response that a client rejected (NACK), and log the reason.
+
+        Each distinct reason is logged only once, because many clients tend to report the same
+        error.
+        """
         self.refused += 1
         key = (refusal.kind, refusal.why)
         if key in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
@@ -168,9 +174,9 @@ class XdsStreams:
         self._begin_round()
 
     def send_bookmark(self, revision: int) -> None:
-        """Ignore the bookmark, because xDS clients only need changes."""
+        """Ignore the bookmark, which only reports the current revision and contains no changes."""
 
-    # Rounds
+    # Delivering changes to the streams
 
     def _begin_round(self) -> None:
         if not self._is_in_round:
@@ -184,7 +190,10 @@ class XdsStreams:
         self._wake(deque(to_wake), self._loop.time())
 
     def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:
-        """Wake the next few streams. After the last, pause for as long as the round took."""
+        """Wake the next few streams and schedule the rest for the next event loop iteration.
+
+        When all streams have been woken, pause for as long as that took, but at least ``ROUND_S``.
+        """
         for _ in range(min(WOKEN_AT_ONCE, len(listeners))):
             listeners.popleft().wake()
         if listeners:

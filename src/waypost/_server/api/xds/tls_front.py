@@ -59,7 +59,9 @@ class TlsFront:
         tls = writer.get_extra_info("ssl_object")
         certificate = tls.getpeercert(binary_form=True)
         if certificate and tls.context is not self._context():
-            return  # The secret may have been rotated during the handshake.
+            # The TLS context was replaced during the handshake, for example by a secret rotation.
+            # The client certificate may no longer be valid, so drop the connection.
+            return
         with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
             client_info = self._connection_tracker.enter_by("xds", writer.transport)
             at_end.callback(client_info.leave)
@@ -74,7 +76,11 @@ class TlsFront:
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
 
     def verify_again(self) -> None:
-        """Disconnect the clients that use a certificate, because the secret was rotated."""
+        """Disconnect all clients that authenticated with a certificate.
+
+        This is called when the cluster secret is rotated, so that their certificates are verified
+        again when they reconnect.
+        """
         for peer, (client_info, certificate) in list(self.clients.items()):
             if certificate:
                 self.clients[peer] = TlsClient(client_info, b"")
