@@ -45,14 +45,21 @@ number.
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """The group order of the P-256 curve (FIPS 186-5)."""
 _RANDOM_BYTES: Final = 48
-"""16 bytes more than the group order, which makes the modulo bias negligible (FIPS 186-5, A.2.1).
+"""The number of random bytes used to derive a private key.
+
+This is 16 bytes longer than the curve's group order, so reducing the number modulo the order
+introduces negligible bias (FIPS 186-5, A.2.1).
 """
 _BEGINS: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-"""The start of validity. A machine without a clock battery boots with this date."""
+"""The default start of a certificate's validity period.
+
+A machine without a clock battery may boot with its clock set to 1970, and must still accept the
+certificate.
+"""
 _ENDS: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 """The end of validity for a certificate that never expires (RFC 5280, section 4.1.2.5)."""
 _SERIAL_BYTES: Final = 16
-"""The serial number length, which stays below the 20-byte limit of RFC 5280."""
+"""The length of a certificate serial number in bytes. RFC 5280 allows at most 20."""
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -68,7 +75,10 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
 
 
 def derive(secret: bytes, label: bytes, length: int) -> bytes:
-    """Derive bytes from a secret with HKDF (RFC 5869). Each label gives an independent result."""
+    """Derive bytes from a secret with HKDF (RFC 5869).
+
+    Different labels produce independent results.
+    """
     return HKDF(hashes.SHA256(), length, None, label).derive(secret)
 
 
@@ -151,7 +161,10 @@ def server_certificate(
 def client_certificate(
     token_sha256: bytes, key: ec.EllipticCurvePublicKey, clients: SigningKey
 ) -> x509.Certificate:
-    """Issue a client certificate that represents a token and expires with that token."""
+    """Issue a client certificate that can be used in place of a token.
+
+    The certificate contains the token's hash, so it is accepted only while the token is valid.
+    """
     return (
         _certificate(_name(token_sha256.hex()), key, clients)
         .add_extension(x509.BasicConstraints(False, None), True)
@@ -161,7 +174,10 @@ def client_certificate(
 
 
 def signing_request(key: SigningKey, purpose: bytes) -> bytes:
-    """Create a certificate signing request (RFC 2986) that is valid only for ``purpose``."""
+    """Create a certificate signing request (RFC 2986) whose subject is the hash of ``purpose``.
+
+    The subject prevents the request from being reused for any other purpose.
+    """
     builder = x509.CertificateSigningRequestBuilder().subject_name(_name_of_purpose(purpose))
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
 
@@ -172,7 +188,7 @@ def requested_key(request: bytes, purpose: bytes) -> ec.EllipticCurvePublicKey:
     Raises:
         Invalid: The request is malformed, has another purpose or is not signed by its own key.
     """
-    with contextlib.suppress(Exception):  # Untrusted input can fail in many ways.
+    with contextlib.suppress(Exception):  # Parsing untrusted input can raise many errors.
         found = x509.load_der_x509_csr(request)
         key = found.public_key()
         is_meant = found.subject == _name_of_purpose(purpose)

@@ -24,9 +24,10 @@ from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName,
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """Register or replace an instance, and bind it to a session.
 
-    With incarnation 0, the command takes over the instance id from any current owner. With a
-    previously assigned incarnation, it refreshes that registration, and is refused as superseded if
-    a newer incarnation holds the id. The outcome is the incarnation.
+    The incarnation number distinguishes successive registrations of the same instance id. If it is
+    0, the command replaces any existing registration of the id. Otherwise, the command refreshes
+    the registration with that number, and is rejected if a newer registration has replaced it. The
+    outcome is the incarnation number.
     """
 
     instance: Instance
@@ -59,8 +60,8 @@ class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """Open a session on a node, or move an existing session to that node.
 
-    The session's instances stop being suspect. The outcome is the new attachment number, which
-    fences off commands that refer to an older attachment.
+    The session's instances are no longer marked as suspect. The outcome is a new attachment number.
+    Later commands that carry an older attachment number are ignored.
     """
 
     session: SessionId
@@ -88,8 +89,8 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """Evict the instances of a session whose lease has expired, subject to the eviction rate limit.
 
-    Instances over the limit stay registered as suspects. The command has no effect if the session
-    has reattached in the meantime.
+    Instances that exceed the rate limit stay registered and are marked as suspect. The command has
+    no effect if the client has reattached the session in the meantime.
     """
 
     session: SessionId
@@ -246,7 +247,10 @@ class FireEvent(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
 
 
 KeyCommand = PutKey | DropKey | OpenLockSession | CloseLockSession | FireEvent
-"""Commands for keys, lock sessions and events. Clients never send these with an ``Origin``."""
+"""The commands for keys, lock sessions and events.
+
+They are never sent with an ``Origin``, so they are not deduplicated.
+"""
 
 
 class PutCheck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -333,7 +337,11 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
     name: str
     grants: Grants
     sha256: bytes
-    """The token hash. It is empty for ``anyone``, or to keep the existing tokens."""
+    """The SHA-256 hash of the token.
+
+    It is empty if the identity has no token (such as ``anyone``), or if the existing tokens should
+    be kept.
+    """
     lifetime_ms: int = 0
     """How long the token remains valid, starting now. 0 means that it never expires."""
     replaces: bool = False
@@ -355,7 +363,10 @@ class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fa
 
     name: str
     has_operators: bool = False
-    """True if the nodes have a cluster secret, which makes it safe to revoke the last admin."""
+    """True if the nodes have a cluster secret.
+
+    The secret also grants admin access, so the last admin identity can then be revoked safely.
+    """
 
 
 class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
@@ -367,31 +378,39 @@ class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
     is_enforced: bool
     is_first: bool = False
-    """True if this command secures a new registry, whose first admins are the node operators.
+    """True if this command enables authentication on a new registry, which initially has no admins
+    other than the node operators.
 
     Such a command has no effect if an identity has ever been created.
     """
     has_operators: bool = False
-    """True if the nodes have a cluster secret, so that no admin identity is required."""
+    """True if the nodes have a cluster secret.
+
+    The secret grants admin access, so no admin identity needs to exist.
+    """
 
 
 class Secure(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Require nodes to authenticate with the secret that they have all staged. The outcome is 0."""
+    """Require nodes to authenticate each other with the cluster secret. The outcome is 0.
+
+    Every node must have stored the secret before this command is proposed.
+    """
 
     fingerprint: str
 
 
 class Reopen(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Switch a mixed registry back to open, so that nodes can join without the secret.
+    """Change the authentication mode from "mixed" back to "open". The outcome is 0.
 
-    The outcome is 0.
+    In open mode, nodes can join without the cluster secret.
     """
 
 
 class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Replace the cluster secret with a new secret that the nodes in ``node_keys`` have staged.
+    """Replace the cluster secret with a new one. The outcome is 0.
 
-    All other nodes are dismissed, and all invites are canceled. The outcome is 0.
+    The nodes in ``node_keys`` must already have stored the new secret. All other nodes lose access
+    to the cluster, and all pending invites are canceled.
     """
 
     fingerprint: str
@@ -401,7 +420,10 @@ class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=Fals
 
 
 class FinishRotation(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """Stop serving clients that still use the previous fingerprint. The outcome is 0."""
+    """Complete a rotation of the cluster secret. The outcome is 0.
+
+    Afterwards, clients can no longer connect with the fingerprint of the previous secret.
+    """
 
 
 class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
@@ -447,7 +469,11 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     address: str = ""
     """The host that sent the write."""
     quota: Quota | None = None
-    """The quota configured on the receiving node. It is logged so that all nodes apply the same."""
+    """The quota configured on the node that received the write.
+
+    It is stored in the log entry so that every node enforces the same quota when applying the
+    write.
+    """
 
 
 IdentityCommand = PutIdentity | AddCredential | RevokeIdentity | ExpireCredentials | SetAccess
@@ -476,9 +502,9 @@ ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckComma
 
 
 IDENTITY_CHANGED: Final = "identity-changed"
-"""The refusal code for a write whose identity changed before the write was applied.
+"""The error code for a write whose identity was changed or revoked before the write was applied.
 
-Clients never see this code, because the node authorizes the write again.
+Clients never see this code, because the node handles it by checking the client's permissions again.
 """
 
 
@@ -496,8 +522,8 @@ Outcome = int | Refused | bytes
 class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The client id and sequence number of a write, used to detect duplicates.
 
-    A client process generates its random id once. It gives each new write a higher sequence number
-    than the last.
+    Each client process generates a random id once, and increments the sequence number for every new
+    write.
     """
 
     client: str
@@ -514,7 +540,10 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamp_ms: int
     parts: Sequence[Part]
     origins: Sequence[Origin | None] = ()
-    """The origin of each part, or empty if no part has an origin."""
+    """The client id and sequence number of each write in ``parts``.
+
+    Empty if none of the writes has them.
+    """
     wall_ms: int = 0
     """The leader's wall clock in Unix time, or 0 in entries written by older versions.
 
@@ -522,7 +551,10 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     there is no leader.
     """
     protocols: Sequence[str] = ()
-    """The protocol over which each part arrived, or empty if all parts are internal."""
+    """The protocol over which each write in ``parts`` arrived.
+
+    Empty if all of the writes are internal.
+    """
 
 
 class _ReadBatch(LogBatch, frozen=True, array_like=True, gc=False):
@@ -542,7 +574,10 @@ def encode_batch(
     wall_ms: int = 0,
     protocols: Sequence[str] = (),
 ) -> bytes:
-    """Build the payload of a log entry from parts that are already encoded as arrays."""
+    """Build the payload of a log entry.
+
+    Each item in ``parts`` is the encoded command list of one write.
+    """
     rest: list[object] = [origins, wall_ms, protocols]
     while rest and not rest[-1]:
         rest.pop()
@@ -556,12 +591,12 @@ def encode_part(commands: list[Command]) -> bytes:
 
 
 def commands_of(part: Part) -> list[Command]:
-    """Return the commands in a part, decoding it if necessary."""
+    """Return the commands of one write, decoding them if they are still encoded."""
     return part if isinstance(part, list) else _part_decoder.decode(part)
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:
-    """Decode a payload built by ``encode_batch``, leaving its parts encoded."""
+    """Decode a payload built by ``encode_batch``, but leave the commands of each write encoded."""
     return _batch_decoder.decode(payload)
 
 

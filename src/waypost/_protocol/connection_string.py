@@ -38,7 +38,7 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     fingerprint: str = ""
     """The fingerprint of the registry key. If set, requests are sent only to verified nodes."""
     file: Path | None = None
-    """The file that the string was read from, if any. ``present`` reads it again."""
+    """The file that the string was read from, if any. The ``present`` method reloads this file."""
 
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"

@@ -10,11 +10,20 @@ from typing import Final
 from zlib import crc32
 
 SECRET_BYTES: Final = 32
-"""The entropy of a generated secret. 256 bits match the size of the SHA-256 hash that stores it."""
+"""The number of random bytes in a generated secret.
+
+It matches the size of the SHA-256 hash under which the secret is stored.
+"""
 HEX_DIGITS_MIN: Final = 30
-"""The minimum length of a user-supplied secret. It equals 120 bits, so a random UUID qualifies."""
+"""The minimum number of hexadecimal digits in a user-supplied secret. 30 digits hold 120 bits, so a
+random UUID is accepted.
+"""
 _DIFFERENT_DIGITS_MIN: Final = 8
-"""The minimum number of distinct digits. 30 random digits fail this test once in five million."""
+"""The minimum number of distinct digits in a user-supplied secret.
+
+This rejects repetitive input. A truly random 30-digit secret fails the test only about once in five
+million times.
+"""
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _RANDOM_CHARS: Final = 43
 """The number of base-62 digits needed for 256 bits."""

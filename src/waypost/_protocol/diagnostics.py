@@ -21,9 +21,16 @@ class PastChange(msgspec.Struct, frozen=True):
     """The time of the change, as Unix time in milliseconds."""
     kind: ChangeKind
     protocol: str
-    """The protocol of the write. Empty for internal changes, such as a lease expiry."""
+    """The protocol over which the change was made.
+
+    Empty for internal changes, such as a lease expiry.
+    """
     by: str
-    """The author's identity. This and ``address`` require permission to operate the service."""
+    """The name of the identity that made the change.
+
+    This field and ``address`` are filled in only for clients with the ``operate`` permission for
+    the service.
+    """
     address: str
     instance: InstanceView
     """The instance after the change. Its ``why`` field contains the reason."""
@@ -41,7 +48,7 @@ class PastChanges(msgspec.Struct, frozen=True):
 
 class _WireChange(PastChange, frozen=True):
     protocol: str = msgspec.field(name="door")
-    """The key keeps its original name for compatibility with version 1 of the native protocol."""
+    """Encoded as "door", the name that version 1 of the native protocol uses for this field."""
 
 
 class _WireChanges(msgspec.Struct, frozen=True):
@@ -68,9 +75,9 @@ class PastService(msgspec.Struct, frozen=True):
 
     records: list[Record]
     uncertain: list[InstanceId]
-    """Instances whose state at that time is no longer in the history.
+    """The ids of instances whose state at the requested time has been dropped from the history.
 
-    Their records show the state after their next change.
+    For these instances, ``records`` contains the earliest later state that is still available.
     """
 
 
@@ -89,7 +96,11 @@ class MemberHealth(msgspec.Struct, frozen=True):
 
     name: str
     role: str
-    """``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (etcd only) or ``away``."""
+    """The node's role:
+
+    ``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (etcd only), or ``away`` if the
+    node is not responding.
+    """
     votes: bool
     round: int = 0
     lag: int | None = None
@@ -106,7 +117,7 @@ class Overview(msgspec.Struct, frozen=True):
     quorum: int
     """The number of members that must be up, or 0 with the etcd engine."""
     down: int
-    """The number of matching services that have no pickable instance."""
+    """The number of matching services that have no instance available to receive traffic."""
     degraded: int
     matching: int
     services: list[ServiceHealth]

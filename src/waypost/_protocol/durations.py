@@ -24,11 +24,11 @@ _TERM: Final = re.compile(rf"({_NUMBER})({'|'.join(_UNIT_NS)})")
 _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
 
 DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|{_TERMS.pattern})$"
-"""The grammar of ``parse_duration``, for JSON Schema."""
+"""A regular expression for the strings that ``parse_duration`` accepts, used in JSON schemas."""
 DURATION_CHARS_MAX: Final = 256
 """The maximum length of a duration. It bounds the size of the integers that parsing produces."""
 _NS_MAX: Final = 2**63 - 1
-"""The longest duration in Go, about 292 years."""
+"""The longest duration that Go can represent, in nanoseconds (about 292 years)."""
 
 
 def parse_duration(text: str) -> float:
@@ -86,7 +86,7 @@ def format_duration(ns: int) -> str:
 
 
 def _sum_terms(text: str) -> int | None:
-    """Return the nanoseconds in a sequence of numbers with units, or None if it is malformed."""
+    """Convert text such as "1m30s" to nanoseconds, or return None if the text is malformed."""
     if len(text) > DURATION_CHARS_MAX or not _TERMS.fullmatch(text):
         return None
     total = 0

@@ -47,7 +47,10 @@ Either the service and the instance id are empty, or the node is empty.
 """
 
 CHECKS_PER_OWNER_MAX: Final = 64
-"""The maximum number of checks per instance or node. Every health change scans all of them."""
+"""The maximum number of checks per instance or node.
+
+It is limited because all of them are scanned whenever the health is recomputed.
+"""
 TARGET_CHARS_MAX: Final = 2_048
 """The maximum length of a target or script argument. It matches the customary limit for URLs."""
 ARGS_MAX: Final = 64
@@ -71,21 +74,37 @@ TIMEOUT_MS_DEFAULT: Final = 10_000
 CHECK_TTL_MS_MIN: Final = 50
 """The shortest check TTL. A shorter TTL would expire from scheduling delays alone."""
 CHECK_TTL_MS_MAX: Final = 3_650 * 24 * 3_600_000
-"""The longest check TTL. Ten years is long enough for clients that mean "never expire"."""
+"""The longest check TTL, ten years.
+
+Clients can use such a large TTL for a check that should never expire.
+"""
 IN_A_ROW_MAX: Final = 100
-"""The upper limit for ``up_after`` and ``down_after``, so that a status can still change."""
+"""The upper limit for ``up_after`` and ``down_after``.
+
+With larger values, a check would practically never change its status.
+"""
 DEREGISTER_AFTER_MS_MAX: Final = CHECK_TTL_MS_MAX
-"""The longest deregistration delay. Like the longest TTL, it effectively means "never"."""
+"""The longest allowed delay before a critical instance is deregistered.
+
+Ten years effectively means "never".
+"""
 NODE_CHARS_MAX: Final = 253
 """The maximum length of a node name, which is the maximum length of a DNS name."""
 PROBE_HEADER: Final = "waypost-probe"
-"""The header that marks HTTP probes, so that a registry never mistakes one for a local client."""
+"""The header that is added to every HTTP health probe.
+
+A probe may target the registry itself. The header prevents such a probe from being treated as a
+trusted local client.
+"""
 
 _PRINTED: Final[re.Pattern[str]] = re.compile(r"[^\x00-\x1f\x7f]+")
 _METHOD: Final = re.compile(r"[A-Z]{1,16}")
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}")
 FRAMING: Final = frozenset(("connection", "content-length", "transfer-encoding", "upgrade"))
-"""Headers that control request framing. Allowing them would enable request smuggling."""
+"""The headers that control HTTP request framing.
+
+Checks may not set them, because that would enable request smuggling.
+"""
 _URL: Final = re.compile(
     r"(?i:https?)://(?:[^/?#]*@)?(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))(?::(\d{0,5}))?(?:[/?#].*)?"
 )
@@ -94,9 +113,10 @@ _FINDINGS: Final = re.compile(
     r"(?<=: )(it needs a token|it refuses its address as Host|this node may not connect|timed out"
     r"|[Cc]onnection refused|(?!40[13]|421)[1-5]\d\d\b)"
 )
-"""Matches the phrases in a probe's output that are safe to repeat in an instance's ``why``.
+"""Matches the fixed phrases in a probe's output that may be copied into an instance's ``why``
+field.
 
-The match becomes replicated state, so the phrases must stay the same across versions.
+The matched text is replicated to all nodes, so the phrases must stay the same across versions.
 """
 
 
@@ -133,7 +153,8 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     up_after: int = 2
     """The number of consecutive successful probes that make the check pass.
 
-    For both this field and ``down_after``, the second probe runs without waiting for the interval.
+    When a probe result differs from the current status, a second probe is sent immediately to
+    confirm it. This also applies to ``down_after``.
     """
     down_after: int = 2
     """The number of consecutive failed probes that make the check critical."""
@@ -141,7 +162,10 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """How long the check may stay critical before the instance is deregistered. 0 means forever."""
     notes: str = ""
     tls: bool = False
-    """Whether a ``tcp`` or ``grpc`` check uses TLS. An ``http`` check uses the URL scheme."""
+    """Whether a ``tcp`` or ``grpc`` check uses TLS.
+
+    For an ``http`` check, the URL scheme determines this.
+    """
     args: tuple[str, ...] = ()
     """The program and arguments of a script check."""
     runs_on: NodeName = ""
@@ -159,7 +183,8 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     registered_from: str = ""
     """The host that registered this check, or "" if unknown.
 
-    The receiving API sets this field. It determines whether a node may connect to the target.
+    The API that receives the registration sets this field. Nodes use it to decide whether they are
+    allowed to connect to the check's target.
     """
 
     @property
@@ -219,7 +244,7 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
 
 
 def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
-    """Return the agent protocol that an HTTP check's request uses, or "" if it uses none."""
+    """Return "mcp" or "a2a" if the check sends a request in that protocol, or "" otherwise."""
     if check.kind != "http":
         return ""
     if "a2a-version" in check.headers:
@@ -228,10 +253,10 @@ def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
 
 
 def _why_unlisted(state: CheckState) -> str:
-    """Explain why an MCP server or agent is not listed, or return "" for any other check.
+    """Explain why a failing check keeps an MCP server or A2A agent out of the listings.
 
-    The result is visible without permission to read checks, so it quotes only fixed phrases from
-    the probe and never the target's response.
+    Return "" if the check is not an MCP or A2A check. Clients without permission to read checks can
+    see the result, so it contains only fixed phrases and never the target's response.
     """
     protocol = protocol_of(state.check).upper()
     if not protocol:

@@ -22,7 +22,7 @@ def join_host_port(host: str, port: int) -> str:
 
 
 def split_host_port(address: str) -> tuple[str, int]:
-    """Split an address that is known to be valid. An empty address gives ``("", 0)``."""
+    """Split a valid address into its host and port. Return ``("", 0)`` for an empty address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port or 0)
 
@@ -51,7 +51,8 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         host, colon, port = text.rpartition(":")
         if not colon or (":" in host and default_port is not None):
             host, colon = text, ""
-        # Splitting "fe80::1" at the last colon leaves "fe80:". Such a text has no port.
+        # An IPv6 address without a port, such as "fe80::1", is wrongly split into "fe80:" and "1".
+        # Detect this by the single trailing colon.
         is_cut = host.endswith(":") and not host.endswith("::")
         is_valid = (
             not is_cut and (_IPV6 if host.count(":") > 1 else _NAME).fullmatch(host) is not None

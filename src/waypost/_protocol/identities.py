@@ -19,9 +19,15 @@ from waypost.errors import Invalid, Unauthenticated
 from waypost.model import validate_service
 
 IDENTITIES_MAX: Final = 10_000
-"""The maximum number of identities. Every change to an identity scans all of them."""
+"""The maximum number of identities.
+
+It is limited because changing one identity requires a scan of all identities.
+"""
 CREDENTIALS_MAX: Final = 4
-"""The maximum number of tokens per identity. It allows a few rotations to overlap."""
+"""The maximum number of tokens per identity.
+
+More than one is needed because old tokens stay valid for a while after a rotation.
+"""
 PATTERNS_MAX: Final = 256
 """The maximum number of patterns in an identity's grants. Permission checks scan them linearly."""
 _PATTERN_CHARS_MAX: Final = 512
@@ -34,7 +40,10 @@ LOCAL: Final = "local"
 DNS: Final = "dns"
 """The identity of DNS clients, which cannot send a token."""
 WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
-"""The identities that have no token. They are selected by how the client connects."""
+"""The identities for clients without a token.
+
+The way in which a client connects determines which of them applies.
+"""
 OPERATOR: Final = "operator"
 """The identity of clients that have the cluster secret or connect through a node's Unix socket."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -42,10 +51,16 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 TOKEN_PREFIX: Final = "wpt_"
 INVITE_PREFIX: Final = "wpn_"
 WARN_OF_END_MS: Final = 7 * 86_400_000
-"""How long before a token expires the warnings start. A week leaves time to rotate it."""
+"""How long before its expiry a token starts to trigger warnings.
+
+A week leaves enough time to rotate the token.
+"""
 
 AuthMode = Literal["open", "mixed", "enforced"]
-"""The registry's security level. In mixed mode, nodes must authenticate and clients may."""
+"""The registry's authentication mode.
+
+In mixed mode, nodes must authenticate each other, but authentication is optional for clients.
+"""
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):

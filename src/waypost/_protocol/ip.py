@@ -14,7 +14,7 @@ def is_loopback(host: str) -> bool:
 
 @lru_cache(maxsize=65_536)
 def read_address(text: str) -> Address | None:
-    """Parse an IP address, or return None if the text is not one.
+    """Parse an IP address, or return None if the text is not a valid address.
 
     An IPv4-mapped IPv6 address is returned as IPv4.
     """

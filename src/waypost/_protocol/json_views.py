@@ -62,10 +62,10 @@ def instance_view(record: Record) -> InstanceView:
 
 
 def audit_line_view(line: bytes) -> bytes:
-    """Replace the stored names in an audit line with their public names.
+    """Replace the legacy names in a line of the audit log with the names shown to users.
 
-    Audit files and native frames keep the original names, so that nodes of different versions
-    write identical lines.
+    Audit files and the native protocol still use the legacy names, so that nodes of different
+    versions write identical lines.
     """
     line = line.replace(b'"what":"add-proof"', b'"what":"add-credential"', 1)
     line = line.replace(b'"what":"end-proofs"', b'"what":"expire-credentials"', 1)
@@ -73,8 +73,8 @@ def audit_line_view(line: bytes) -> bytes:
 
 
 def status_json_view(encoded: bytes) -> bytes:
-    """Rename the wire key ``trouble`` to its public name in JSON that contains a node status.
+    """Rename the key ``trouble`` to ``unready_reason`` in JSON that contains a node status.
 
-    Native frames keep the original key, so that clients and nodes of different versions agree.
+    The native protocol still uses the old key, for compatibility with older clients and nodes.
     """
     return encoded.replace(b'"trouble":', b'"unready_reason":')

@@ -84,7 +84,7 @@ def _bounds(data: bytes) -> tuple[int, int]:
     start = 2
     if length == 0x80:
         raise ValueError("DER does not allow an indefinite length.")
-    if length > 0x80:  # The low bits give the number of length bytes that follow.
+    if length > 0x80:  # The low 7 bits are the size of the length field.
         start += length - 0x80
         length = int.from_bytes(data[2:start], "big")
     if start + length > len(data):

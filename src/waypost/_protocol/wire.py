@@ -29,9 +29,10 @@ from waypost.model import (
 
 PROTOCOL_VERSION: Final = 1
 WRITES_PER_CLIENT: Final = 16
-"""The number of recent writes per client that the server deduplicates.
+"""The number of recent writes per client that the server remembers in order to detect duplicates.
 
-It bounds the memory per client, and also the number of writes that a client can safely retry.
+This limits the memory used per client. It also limits the number of writes that a client can safely
+retry.
 """
 
 # Frames sent by clients
@@ -53,15 +54,24 @@ BACKUP: Final = 15
 ACCESS: Final = 18
 CERTIFICATE: Final = 19
 AUDIT: Final = 20
-"""Requests the audit trail. The body is the maximum age in milliseconds, or -1 for the next chunk.
+"""The frame kind that requests the audit log.
+
+The body is the maximum age of the entries in milliseconds, or -1 to fetch the next chunk.
 """
 SIGHTINGS: Final = 21
-"""Requests this node's access log of logins, denials and key reads. The body is as for ``AUDIT``.
+"""The frame kind that requests this node's access log, which records logins, denied requests and
+key reads.
+
+The body has the same format as in an ``AUDIT`` frame.
 """
 LOAD: Final = 22
 INSPECT: Final = 23
 CHOICE: Final = 24
-"""The response to ``WHICH``. It carries the id of the watch."""
+"""The frame kind in which a client reports the instance that it picked, in response to a ``WHICH``
+frame.
+
+The frame id is the id of the watch.
+"""
 
 # Frames sent by either side
 PING: Final = 16
@@ -87,33 +97,51 @@ SUPERSEDED: Final = 47
 PIECE: Final = 48
 ALLOWED: Final = 49
 PACE: Final = 50
-"""The response to ``LOAD``. The body is the number of milliseconds until the next report is due."""
+"""The frame kind of the response to a ``LOAD`` frame.
+
+The body is the number of milliseconds until the client should send its next load report.
+"""
 WEIGHTS: Final = 51
 WHICH: Final = 52
-"""Asks a watching client to report the next instance that it picks."""
+"""The frame kind that asks a client to report the next instance that its load balancer picks."""
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 """The largest frame that a node accepts from a client. It bounds the buffer per connection."""
 RESPONSE_BYTES_MAX: Final = 64 << 20
-"""The largest frame that a client accepts. It must hold all instances of a large service."""
+"""The largest frame that a client accepts.
+
+One frame must be able to hold all instances of a large service.
+"""
 RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
 """The maximum number of records per snapshot frame, so that no frame takes long to decode."""
 CHECKS_PER_RESPONSE_MAX: Final = 1_000
 """The maximum number of checks in a ``Checked`` response. It bounds the size of the frame."""
 COMMANDS_PER_WRITE_MAX: Final = 4096
-"""The maximum number of commands per write. A write is applied without yielding to other work."""
+"""The maximum number of commands per write.
+
+It is limited because the node blocks the event loop while it applies a write.
+"""
 WATCHES_PER_CONNECTION_MAX: Final = 10_000
 """The maximum number of watches per connection. It bounds the memory that one client can use."""
 SESSION_CHARS_MAX: Final = 64
-"""The maximum length of a session id. It fits a UUID and is stored with every instance."""
+"""The maximum length of a session id.
+
+It is enough for a UUID, and is kept small because the id is stored with every instance.
+"""
 CLIENT_CHARS_MAX: Final = 64
-"""The maximum length of a client id. It fits a UUID and is logged with every write."""
+"""The maximum length of a client id.
+
+It is enough for a UUID, and is kept small because the id is stored with every write in the log.
+"""
 DRAIN_MS_MAX: Final = 600_000
 """The longest drain deadline. It bounds how long a node waits for unresponsive watchers."""
 PING_MS: Final = 1_000
 """The longest time between two frames from a client. An idle client sends a ping."""
 DEADLINE_MS: Final = 5_000
-"""How long either side waits for a frame before disconnecting. It tolerates several late pings."""
+"""How long either side waits for a frame before disconnecting.
+
+It spans several ping intervals, so one late ping does not close the connection.
+"""
 
 Consistency = Literal["default", "linearizable"]
 
@@ -130,7 +158,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     client: str = ""
     """A random id that a client process uses on all of its connections.
 
-    Together with the frame id of a WRITE, it identifies the write, so that a retried write is
+    The client id and the id of a WRITE frame together identify a write, so that a retried write is
     applied only once.
     """
     token: str = ""
@@ -143,7 +171,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     node: str
     cluster: str
-    """The cluster id. Revisions cached from a different cluster are not comparable."""
+    """The cluster id. Revision numbers from different clusters cannot be compared."""
     revision: Revision
     ping_ms: int
     """The longest time that either side may go without sending a frame."""
@@ -156,7 +184,10 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     token_left_ms: int = 0
     """The time until the connection's token expires, or 0 if it never expires."""
     sites: tuple[str, ...] = ()
-    """The names of this site and all watched sites. Empty if the node watches no other site."""
+    """The names of the local site and of all remote sites that this node watches.
+
+    Empty if there are no remote sites.
+    """
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -170,9 +201,9 @@ class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to a write or a detach, with one outcome per command in request order.
+    """The response to a WRITE or DETACH frame, with one outcome per command in request order.
 
-    Each outcome is either the command's result or the reason for its refusal.
+    Each outcome is either the command's result or the reason why the command was rejected.
     """
 
     revision: Revision
@@ -180,7 +211,10 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An instance that a session holds. In a SUPERSEDED frame, an instance that it has lost."""
+    """An instance that is registered under a session.
+
+    In a SUPERSEDED frame, it identifies an instance that another session has taken over.
+    """
 
     service: ServiceName
     id: InstanceId
@@ -188,7 +222,7 @@ class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to an attach. It extends ``Outcomes`` with the session's instances."""
+    """The response to an ATTACH frame. It extends ``Outcomes`` with the session's instances."""
 
     revision: Revision
     outcomes: list[Outcome]
@@ -220,7 +254,7 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``LIST``, with all services sorted by name."""
+    """The response to a ``LIST`` frame, with all services sorted by name."""
 
     revision: Revision
     age_ms: int
@@ -229,7 +263,7 @@ class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Checked(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``CHECKS``, with the checks of a service's instances and their nodes."""
+    """The response to a ``CHECKS`` frame, with the checks of a service's instances and nodes."""
 
     revision: Revision
     checks: list[CheckState]
@@ -247,7 +281,10 @@ class ServiceSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     """The revision at which the service last changed."""
     name: str = ""
-    """The service name as spelled by the oldest instance, if it differs from ``service``."""
+    """The original spelling of the service name, taken from the oldest instance.
+
+    Empty if it equals the normalized name in ``service``.
+    """
     since_ms: int = 0
     """The cluster time of the most recent health change among the instances."""
 
@@ -267,14 +304,22 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName
     since: Revision = 0
     weights: bool = False
-    """Whether the node should also send ``WEIGHTS`` frames."""
+    """Whether the node should also send load balancing weights, in ``WEIGHTS`` frames."""
     consumer: str = ""
-    """The program's name if it calls the watched service. Such a watch receives ``WHICH`` frames.
+    """The name of the client program, if it sends requests to the watched service.
+
+    If this is set, the node may send ``WHICH`` frames to sample the client's load balancing
+    decisions.
     """
     partial: bool = False
-    """If True, a watch of all services skips forbidden services instead of failing."""
+    """If True, a watch on all services omits the services that the client may not access, instead
+    of failing.
+    """
     holds_other_sites: bool = False
-    """Whether the client has cached instances of other sites, which ``since`` does not cover."""
+    """Whether the client has cached instances from remote sites.
+
+    The ``since`` revision applies only to instances of the local site.
+    """
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -284,7 +329,9 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
-    """The start time for ``history`` or the point in time for ``at``, as Unix time."""
+    """The start of the time range for a ``history`` request, or the point in time for an ``at``
+    request, as Unix time in milliseconds.
+    """
     before: Revision = 0
     limit: int = 20
     site: str = ""
@@ -321,7 +368,10 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``Drain``. If ``unseen`` is 0, no watcher picks the instance anymore."""
+    """The response to a ``Drain`` request.
+
+    If ``unseen`` is 0, all watching clients have stopped routing new calls to the instance.
+    """
 
     revision: Revision
     watchers: int
@@ -346,19 +396,25 @@ class Verified(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SiteStatus(msgspec.Struct, frozen=True, gc=False):
-    """The state of one node's link to another site."""
+    """The state of this node's connection to a remote site."""
 
     site: str
     address: str
     up: bool
-    """Whether the link is up.
+    """Whether the node is connected to the remote site.
 
-    While it is down, the last known state is served and ``unready_reason`` gives the cause.
+    While it is disconnected, the node serves the last known state, and ``unready_reason`` describes
+    the cause.
     """
     revision: Revision
-    """The revision of the local copy, which refers to the remote site's log."""
+    """The revision of the locally cached data.
+
+    This is a revision number of the remote site, not of the local site.
+    """
     age_ms: int | None
-    """The maximum age of the local copy, or None if the site was not reached since startup."""
+    """An upper bound on the age of the locally cached data, or None if this node has not reached
+    the site since startup.
+    """
     services: int
     instances: int
     unready_reason: str = msgspec.field(name="trouble")
@@ -388,7 +444,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     released: bool = True
     """Whether a quorum of members has stored all entries from earlier epochs."""
     age_ms: int = 0
-    """An upper bound on how far this node's state lags behind the leader's."""
+    """An upper bound on how far this node's state lags behind the leader's state, in milliseconds.
+    """
     unready_reason: str = msgspec.field(default="", name="trouble")
     """A sentence that explains why the node rejects writes, or "" if it accepts them."""
     warnings: list[str] = []
@@ -437,14 +494,26 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The node id, which is generated randomly when the data directory is created."""
     address: str
     role: str
-    """``leader``, ``follower``, ``learner``, or ``away`` if the node is not responding."""
+    """The node's role:
+
+    ``leader``, ``follower``, ``learner``, or ``away`` if the node is not responding.
+    """
     votes: bool
     held: int
-    """The last log index that the node is known to store. Only a leader tracks this for peers."""
+    """The index of the last log entry that the node is known to have stored.
+
+    Only the leader has this information about other nodes.
+    """
     last_contact_ms: int
-    """The time since the last contact. It is 0 for the responding node and -1 if there was none."""
+    """The time since the responding node last had contact with this node.
+
+    It is 0 for the responding node itself, and -1 if there has been no contact.
+    """
     admitted_by: str = ""
-    """``secret`` or ``invite``. Empty if the cluster does not authenticate its nodes."""
+    """How the node authenticated when it joined:
+
+    ``secret`` or ``invite``. Empty if the cluster does not authenticate its nodes.
+    """
 
 
 class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -478,7 +547,10 @@ AccessOperation = Literal[
     "rotate-secret",
     "finish-rotation",
 ]
-"""The access control operations. ``open`` steps from enforced to mixed, or from mixed to open."""
+"""The access control operations.
+
+``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
+"""
 
 
 class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -500,20 +572,26 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     remaining lifetime of the older tokens.
     """
     replaces: bool = False
-    """Whether ``allow`` may overwrite an existing identity."""
+    """Whether the ``allow`` operation may overwrite an existing identity."""
     anyway: bool = False
-    """Whether ``secure`` and ``enforce`` should proceed even if they would lock clients out."""
+    """Whether the ``secure`` and ``enforce`` operations should proceed even if they would lock
+    clients out.
+    """
     secret: str = ""
     """The new secret for ``rotate-secret``. If empty, the node generates one."""
     without: tuple[str, ...] = ()
-    """The members that must not receive the new secret from ``rotate-secret``."""
+    """The members that the ``rotate-secret`` operation must not send the new secret to."""
     learners: tuple[str, ...] = ()
-    """The learners that should receive the new secret from ``rotate-secret``.
+    """The learners (non-voting nodes) that the ``rotate-secret`` operation should send the new
+    secret to.
 
-    They must be listed explicitly, because any holder of the old secret can join as a learner.
+    They must be listed explicitly, because an attacker with the old secret could have joined as a
+    learner.
     """
     sends_secret: bool = True
-    """Whether ``secure`` may send the secret in plaintext to nodes that do not have it."""
+    """Whether the ``secure`` operation may send the cluster secret in plaintext to nodes that do
+    not have it yet.
+    """
 
 
 class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -534,7 +612,11 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_enforced: bool
     identities: list[IdentityView]
     outcome: int = 0
-    """For ``allow``, 1 if anything changed. For ``revoke``, the number of instances removed."""
+    """The result of the operation.
+
+    For ``allow``, it is 1 if anything changed. For ``revoke``, it is the number of instances
+    removed.
+    """
     fingerprint: str = ""
     """The registry fingerprint for connection strings, or "" if the cluster has no secret."""
     mode: AuthMode = "open"
@@ -559,9 +641,10 @@ def resolved_head(revision: Revision, age_ms: int, source: Source) -> bytes:
 
 
 def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
-    """Return the fields of a struct, omitting the trailing token and site fields if they are empty.
+    """Return a struct's fields as a tuple, omitting optional trailing fields that are empty.
 
-    These fields were added later, and older clients may check the number of fields.
+    These fields were added in later versions, and older clients may reject a message with extra
+    fields.
     """
     fields = msgspec.structs.astuple(value)
     if isinstance(value, Welcome) and not value.sites:

@@ -39,7 +39,10 @@ _BASE_URL: Final = re.compile(
 _CHUNK_CHARS: Final = 512
 """The chunk size, which is the maximum length of a metadata value."""
 DESCRIPTION_CHARS_MAX: Final = 48 * _CHUNK_CHARS
-"""The maximum description length. It leaves 16 of the 64 metadata pairs for other uses."""
+"""The maximum length of a description.
+
+An instance may have 64 metadata pairs, so a limit of 48 chunks leaves 16 pairs for other uses.
+"""
 _DEPTH_MAX: Final = 32
 """The maximum JSON nesting depth. It keeps encoders and decoders far from the recursion limit."""
 _CHUNK_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
@@ -156,7 +159,8 @@ def mcp_path_of(instance: Instance) -> str:
 def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
     """Return the URL of an MCP server's endpoint.
 
-    Use only its path and query. The host and port come from the instance.
+    Callers should use only the path and query of this URL, and take the host and port from the
+    instance.
     """
     urls = (each.url for each in described.remotes if each.type == "streamable-http")
     return urlsplit(next(urls, mcp_path_of(instance) or "/mcp"))
@@ -187,7 +191,7 @@ def public_base_url_of(instance: Instance) -> str:
     return url.rstrip("/")
 
 
-@lru_cache(256)  # The replicas of a service share the same description.
+@lru_cache(256)  # Cached, because replicas usually share a description.
 def read_description(protocol: AgentProtocol, text: str) -> Described:
     """Parse and validate a description.
 
@@ -253,7 +257,7 @@ def with_protocol_checks(
     """
     if checks == () or FIRST_KEYS.isdisjoint(instance.meta):
         return checks
-    public_base_url_of(instance)  # Reject an invalid value at registration.
+    public_base_url_of(instance)  # Called only to validate the URL.
     # Skip TLS verification, because the certificate is issued for the service name while the check
     # connects to an address. The check sends no secrets.
     tls = instance.meta.get("scheme") == "https"
@@ -278,9 +282,9 @@ def _mcp_check(instance: Instance) -> Check | None:
 
 
 def _a2a_check(instance: Instance) -> Check | None:
-    """Build a check that requests a nonexistent task.
+    """Build a health check that asks an A2A agent for a task that does not exist.
 
-    The request exercises the agent's task store without starting any work.
+    The request tests the agent's task store without starting any work.
     """
     if not (text := text_of(instance, "a2a")):
         return None

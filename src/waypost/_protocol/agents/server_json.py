@@ -90,7 +90,7 @@ class Icon(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Extensions(msgspec.Struct, frozen=True):
-    """The contents of the ``_meta`` field."""
+    """The contents of the ``_meta`` field of a ``server.json`` document."""
 
     of_publisher: dict[str, Any] | None = msgspec.field(
         name="io.modelcontextprotocol.registry/publisher-provided", default=None
