@@ -88,13 +88,17 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
 
 
 AtOnce = BufferedResponse | asyncio.Future[None] | None
-"""The result of trying to handle a request without a task.
+"""The return type of ``at_once``, which tries to handle a request without creating a task.
 
-None means that the request needs the regular ASGI call. A future means that ``at_once`` is called
-again when the future is done, with the future in ``scope["awaited"]``.
+A response is sent immediately. None means that the request must be handled by a regular ASGI call.
+For a future, the connection waits until it is done and then calls ``at_once`` again, passing the
+future in ``scope["awaited"]``.
 """
 Handler = Callable[..., Awaitable[AsgiResponse]]
-"""A function that takes the request, and the path parameters as keyword arguments."""
+"""A request handler.
+
+It receives the request as its first argument and the path parameters as keyword arguments.
+"""
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _Route = TypeVar("_Route", bound=AnyRoute)
 
@@ -116,13 +120,14 @@ class HttpApi(ABC, Generic[_Route]):
     def __init__(self, router: Router[_Route], reads: ReadView) -> None:
         self.router = router
         self.reads = reads
-        """The only source of catalog data for this API's handlers."""
+        """The view through which this API's handlers must read all catalog data."""
 
     @abstractmethod
     def filtered_for(self, reads: ReadView) -> Self:
-        """Return this API for a principal whose handlers read through a filtered view.
+        """Return a version of this API that reads through the permission-filtered ``reads``.
 
-        The result may share a cache only if each entry is checked against ``reads`` before use.
+        The returned API may share a cache with this one only if it checks each cached entry against
+        ``reads`` before using it.
         """
 
     def at_once(self, scope: Scope) -> AtOnce:  # noqa: ARG002
@@ -130,7 +135,7 @@ class HttpApi(ABC, Generic[_Route]):
         return None
 
     def close(self) -> None:
-        """Complete all waiting requests and stop new ones from waiting, before shutdown."""
+        """Complete all long-polling requests before shutdown, and stop new ones from blocking."""
         return
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -180,7 +185,7 @@ class HttpApi(ABC, Generic[_Route]):
         return path
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
-        """Return the hashes of the tokens that the request's protocol-specific login refers to."""
+        """Return the token hashes for a request that uses this protocol's own login mechanism."""
         return []
 
     async def call(

@@ -66,12 +66,14 @@ class HttpConnection(asyncio.Protocol):
         self._method = b""
         """The request's original method, if the parser does not support it."""
         self._head_bytes = 0
-        """The size of the incomplete request head so far, excluding its first chunk."""
+        """The number of bytes received for the current request line and headers, not counting the
+        first chunk.
+        """
         self._is_in_request = False
         self._chunk = b""
-        """The last chunk received, if it is short and starts a request.
+        """The last chunk received, if it is short and begins a new request.
 
-        It is the key for ``RepeatedRequests``.
+        It is used as the key when the parsed request is stored in the ``RepeatedRequests`` cache.
         """
         self._replays = False
         self._reading: Exchange | None = None
@@ -316,7 +318,8 @@ class HttpConnection(asyncio.Protocol):
         """Wait until the write buffer has been flushed to the socket."""
         if self._transport is None or self._transport.is_closing():
             return
-        self._transport.set_write_buffer_limits(1, 0)  # With a limit of 0, TLS would never resume.
+        # Use a high-water mark of 1, because a TLS transport never resumes writing if it is 0.
+        self._transport.set_write_buffer_limits(1, 0)
         if self._drained is not None:
             await self._drained
 
@@ -350,9 +353,9 @@ class HttpConnection(asyncio.Protocol):
             self._end()
             return
         self._idle_since_s = self._loop.time()
-        if (
-            exchange.task is not None
-        ):  # Without a task, the loop in _process_pending continues by itself.
+        # If the request had no task, this method was called from the loop in _process_pending,
+        # which continues with the next request by itself.
+        if exchange.task is not None:
             self.resume_reading()
             self._process_pending()
 
@@ -365,7 +368,10 @@ class HttpConnection(asyncio.Protocol):
         self._end()
 
     def _end(self) -> None:
-        """Close the connection, lingering if the client is still sending a request."""
+        """Close the connection.
+
+        If the client is still sending a request, discard its input for a short time first.
+        """
         assert self._transport is not None
         is_whole = not self._is_in_request
         self._is_discarding = True

@@ -24,9 +24,10 @@ from waypost.errors import Unauthenticated, WaypostError
 AnyApi = HttpApi[Any]
 _HEALTH_PATHS: Final = ("/healthz", "/readyz")
 SEEN_MAX: Final = 2_048
-"""The maximum number of cached per-identity API copies.
+"""The maximum number of entries in the cache of API objects that are filtered for a specific
+identity.
 
-The cache is cleared when full, which bounds its memory regardless of the number of identities.
+The cache is cleared when it is full, so its size does not depend on the number of identities.
 """
 
 
@@ -97,9 +98,9 @@ class ApiDispatcher:
         task = asyncio.current_task()
         assert task is not None
         self._requests[task] = principal, None if principal is None else principal.identity.grants
-        PRINCIPAL.set(
-            principal
-        )  # Set this even if it is None, because the task inherits the previous request's context.
+        # Set the principal even if it is None. The task inherits the context of the previous
+        # request on this connection, and would otherwise run with that request's principal.
+        PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         try:
             if principal is not None:
@@ -123,7 +124,9 @@ class ApiDispatcher:
                 token_of(scope, headers) if self.mode == "enforced" else sent_token(headers),
                 token_hashes,
             )
-        if principal is None or not principal.has_token:  # A DNS rebinding attacker has no token.
+        # The Host check prevents DNS rebinding attacks. It is skipped for requests with a valid
+        # token, because an attacker's web page cannot obtain one.
+        if principal is None or not principal.has_token:
             self._hosts.check(scope)
         return principal
 
@@ -177,7 +180,10 @@ class ApiDispatcher:
         return filtered
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """Apply a mode or identity change, canceling the requests whose access has changed."""
+        """Apply a change to the authentication mode or the identities.
+
+        Requests in progress are canceled if their permissions have changed.
+        """
         self.mode = mode
         self._filtered.clear()
         for task, (principal, grants) in self._requests.items():
@@ -191,7 +197,7 @@ class ApiDispatcher:
                 task.cancel()
 
     def close(self) -> None:
-        """Complete the waiting requests and end the streams of every API."""
+        """Complete the long-polling requests and close the event streams of every API."""
         for api in (self._main, *self._mounted.values()):
             api.close()
 

@@ -121,7 +121,8 @@ def headers_of(error: Exception) -> dict[str, str]:
     if isinstance(error, WrongMethod):
         headers["allow"] = error.allow
     if isinstance(error, Unauthenticated):
-        headers["www-authenticate"] = "Bearer"  # With Basic, browsers would store the token.
+        # Do not offer Basic authentication, because browsers would prompt for and cache the token.
+        headers["www-authenticate"] = "Bearer"
     if isinstance(error, Overloaded):
         headers["retry-after"] = str(math.ceil(error.retry_after))
     if isinstance(error, BodyTooSlow | BodyTooLarge):

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from waypost._server.api.http_server.connection import HttpConnection
 
 BODY_BYTES_HELD: Final = 65_536
-"""Reading pauses when more than this much of a request body is buffered.
+"""The number of request body bytes that may be buffered before the connection stops reading.
 
-Typical bodies are smaller and are passed to the application whole.
+Most bodies are smaller than this and are passed to the application in one piece.
 """
 _BODY_HEADERS: Final = (b"content-length", b"transfer-encoding")
 _NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
@@ -80,7 +80,7 @@ class Exchange:
     def complete(self) -> None:
         self._has_all = True
         if len(self._body) == self._body_size <= BODY_BYTES_HELD:
-            self.scope["body"] = bytes(self._body)  # Lets read_body skip its timeout.
+            self.scope["body"] = bytes(self._body)  # read_body can return this without waiting.
         self._wake()
 
     def leave(self) -> None:
@@ -150,7 +150,7 @@ class Exchange:
         return head + _date(int(time.time()))
 
 
-@functools.lru_cache(256)  # Most responses repeat the headers of an earlier response.
+@functools.lru_cache(256)  # Cached, because most responses have the same headers as earlier ones.
 def _framed(
     status: int, given: tuple[Header, ...], length: int | None, request: tuple[str, str, bool]
 ) -> tuple[bytes, bool, bool]:

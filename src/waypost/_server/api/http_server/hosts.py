@@ -33,9 +33,9 @@ _NO_TOP_LEVEL: Final = re.compile(r"(?!xn--)[a-z]*[0-9_-][a-z0-9_-]*")
 _SIOCGIFADDR: Final = 0x8915
 """The ioctl that returns an interface's IPv4 address. See netdevice(7)."""
 _CACHE_MAX: Final = 1_024
-"""The number of cached host decisions.
+"""The maximum number of Host header values whose check result is cached.
 
-Clients choose the Host header, so the cache must be bounded.
+Clients can send arbitrary values, so the cache must be bounded.
 """
 _LOGGED_MAX: Final = 100
 """The number of distinct rejected hosts to log, so that an attacker cannot flood the log."""
@@ -99,7 +99,7 @@ def names_of_this_machine() -> set[str]:
 
 def addresses_of_this_machine() -> set[str]:
     """Return the IPv4 address of each network interface. The result may be empty outside Linux."""
-    from fcntl import ioctl  # Not available on Windows.
+    from fcntl import ioctl  # This module is not available on Windows.
 
     found: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -113,8 +113,8 @@ def addresses_of_this_machine() -> set[str]:
 def _bare(host: str) -> str:
     """Return the lowercase host name without its port and trailing dot.
 
-    An IPv6 address is cut at its first colon, which is harmless because the rest is not a public
-    name.
+    An IPv6 address is truncated at its first colon. This is harmless, because the result is not a
+    public DNS name and is therefore still accepted.
     """
     return host.strip().lower().partition(":")[0].rstrip(".")
 

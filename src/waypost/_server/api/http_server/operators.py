@@ -60,7 +60,10 @@ class OperatorServer:
 
 
 class _FirstBytes(asyncio.Protocol):
-    """Reads a connection's first bytes to detect a connection string request or HTTP."""
+    """A protocol that detects the type of a request from the first bytes of the connection.
+
+    The operator socket accepts both HTTP requests and requests for a connection string.
+    """
 
     def __init__(self, server: OperatorServer) -> None:
         self._server = server

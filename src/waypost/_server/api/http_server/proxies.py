@@ -18,7 +18,10 @@ class Proxies:
         self.networks = [ip_network(each, strict=False) for each in networks]
 
     def as_sent(self, scope: Scope) -> Scope:
-        """Return the scope with the original client's address and scheme if a proxy is trusted."""
+        """Return the ASGI scope with the original client's address and scheme.
+
+        The scope is returned unchanged unless the request came from a trusted proxy.
+        """
         if not self._is_trusted(scope["client"][0]):
             return scope
         is_tls = _values(scope, b"x-forwarded-proto")[-1:] == ["https"]
@@ -30,7 +33,9 @@ class Proxies:
         while len(hops) > 1 and self._is_trusted(hops[-1]):
             hops.pop()
         client = read_address(hops[-1]) if hops else None
-        if client is None or client.is_loopback:  # Don't trust another machine's loopback.
+        # Ignore a forwarded loopback address. It refers to the proxy's machine, and must not give
+        # the client the access that local clients have.
+        if client is None or client.is_loopback:
             return scope
         return {
             **scope,

@@ -16,10 +16,13 @@ Polling requests are short, and the limit keeps the cache keys within 1 MiB in t
 _REPEATED_MAX: Final = 1_024
 """The maximum number of cached requests.
 
-Clients choose the keys, so the cache is cleared when it is full.
+Clients can send any number of different requests, so the cache is cleared when it is full.
 """
 _CONNECTION_KEYS: Final = ("client", "server", "client_info", "is_exposed", "operator")
-"""Scope entries that are not cached, because a different client may send the same bytes."""
+"""The scope entries that are specific to one connection.
+
+They are not cached, because another client may send an identical request.
+"""
 _HEAD_END: Final = b"\r\n\r\n"
 
 

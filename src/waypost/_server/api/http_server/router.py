@@ -13,7 +13,7 @@ import msgspec
 
 _Handler = TypeVar("_Handler")
 _PARAMETER: Final = re.compile(r"{(\w+)}")
-_SEGMENT: Final = "[^/]++"  # Possessive, because backtracking cannot produce a match.
+_SEGMENT: Final = "[^/]++"  # The possessive quantifier avoids useless backtracking.
 _NO_PATTERNS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
@@ -38,7 +38,7 @@ class PathRoutes(Generic[_Route]):
         self.path = path
         self.methods: dict[str, _Route] = {}
         pattern = ""
-        for position, part in enumerate(_PARAMETER.split(path)):  # Literals and names alternate.
+        for position, part in enumerate(_PARAMETER.split(path)):  # Odd items are parameter names.
             is_name = position % 2
             pattern += f"(?P<{part}>{patterns.get(part, _SEGMENT)})" if is_name else re.escape(part)
         self.pattern = re.compile(pattern, re.DOTALL)

@@ -39,9 +39,9 @@ STOP_S: Final = 0.8
 """How long shutdown waits for responses in progress. It keeps the whole shutdown under one second.
 """
 _BIND_ATTEMPTS: Final = 50
-"""How many random ports to try when looking for a suitable one.
+"""The maximum number of random ports to try until the ``suits`` callback accepts one.
 
-Most ports are suitable, so the limit only guards against an endless loop.
+Most ports are accepted, so the limit only prevents an endless loop.
 """
 _STEP_S: Final = 0.005
 """The polling interval while waiting for connections to close.
@@ -61,7 +61,10 @@ class HttpServer:
         port: int,
         suits: Callable[[int], bool] | None = None,
     ) -> None:
-        """Create a server. If ``port`` is 0, it looks for a free port that ``suits`` accepts."""
+        """Create a server.
+
+        If ``port`` is 0, the server picks a free port for which ``suits(port)`` returns True.
+        """
         self._suits = suits
         self.dispatcher = dispatcher
         self._files = files

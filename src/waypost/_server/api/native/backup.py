@@ -15,7 +15,10 @@ responses on the connection.
 
 
 class Backup:
-    """The backup that a connection is reading. Starting a new backup discards the previous one."""
+    """The backup that a client is downloading over one connection.
+
+    Starting a new backup discards the previous one.
+    """
 
     __slots__ = ("_chunks", "_registry")
 

@@ -46,7 +46,7 @@ It is well below ``wire.DEADLINE_MS``, so the client has time to respond.
 LINGER_S: Final = 1.0
 """How long a closing connection stays open so that the client can read the final error.
 
-One second covers a round trip.
+One second is longer than a typical network round trip.
 """
 WRITES_UNDER_WAY_MAX: Final = 1_024
 """The number of in-flight writes above which the connection stops reading.
@@ -54,7 +54,10 @@ WRITES_UNDER_WAY_MAX: Final = 1_024
 It allows deep pipelining while bounding the memory per client.
 """
 _RECORD_BYTES: Final = 16 << 10
-"""The maximum payload of one TLS record. Buffering more than this before a write saves nothing."""
+"""The maximum payload of one TLS record.
+
+Outgoing frames are flushed at this size, because larger writes are no more efficient.
+"""
 
 
 class NativeConnection(asyncio.Protocol):
@@ -102,8 +105,9 @@ class NativeConnection(asyncio.Protocol):
         self._outbox = bytearray()
         self.is_tls = False
         self._is_pipelining = False
-        """True if the last read contained several requests, in which case responses are batched
-        too.
+        """True if the last chunk received contained several requests.
+
+        Responses are then sent in batches as well.
         """
         self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
@@ -111,7 +115,7 @@ class NativeConnection(asyncio.Protocol):
         self.is_going_away = False
         self.last_contact_ns = self._opened_ns = node.clock()
         self.echoed = 0
-        """The last nonzero ping id that the client echoed."""
+        """The most recent nonzero ping id that the client returned in a PONG frame."""
 
     @property
     def handler(self) -> RequestHandler:
@@ -196,7 +200,11 @@ class NativeConnection(asyncio.Protocol):
             self.hang_up(violation)
 
     def _divert_first_frames(self, frames: list[Frame]) -> bool:
-        """Return True if the first frames were rejected or came from a peer instead of a client."""
+        """Return True if a connection's first frames must not be handled as client requests.
+
+        This is the case if the connection is rejected, or if the frames come from another cluster
+        node.
+        """
         first_bytes = len(frames[0][2]) if frames else self._reader.unfinished_bytes
         if first_bytes > HANDSHAKE_BYTES_MAX:
             self.hang_up(
@@ -208,7 +216,7 @@ class NativeConnection(asyncio.Protocol):
         return bool(frames) and (self._hand_over_peer(frames) or self._reject_if_full())
 
     def _hand_over_peer(self, frames: list[Frame]) -> bool:
-        """Hand the first frame to the peer transport and return True if another node sent it."""
+        """Handle the first frame and return True if it comes from another cluster node."""
         peers, transport = self._node.peers, self.transport
         if peers is None or transport is None:
             return False
@@ -230,10 +238,11 @@ class NativeConnection(asyncio.Protocol):
         return False
 
     def _reject_if_full(self) -> bool:
-        """Close the connection and return True if the node is short of file descriptors.
+        """Close the connection and return True if the node is running out of file descriptors.
 
-        The check is delayed until the first frame has arrived or the connection has been idle for a
-        while, because connections from other nodes must always be accepted.
+        Connections from other cluster nodes must always be accepted, and they can be recognized
+        only by their first frame. This check therefore runs after the first frame has arrived, or
+        after the connection has been idle for a while.
         """
         if not self._is_open or self._node.files.admit("native"):
             return False
@@ -254,8 +263,9 @@ class NativeConnection(asyncio.Protocol):
                 self._is_reading = False
                 self.transport.pause_reading()
         elif not self._is_reading and not self._is_resuming:
-            # Resume in the next loop iteration. The responses for a log entry may be only partly
-            # sent, and no new frame may be handled until they are complete.
+            # Resume in the next event loop iteration, not immediately. The caller may be in the
+            # middle of sending the responses for a log entry, and must finish before any new frame
+            # is handled.
             self._is_resuming = True
             asyncio.get_running_loop().call_soon(self._resume)
 
@@ -298,7 +308,8 @@ class NativeConnection(asyncio.Protocol):
             if self._reject_if_full():
                 return
             try:
-                # A peer would have sent its first frame by now, so this must be a client.
+                # Another cluster node would have sent its first frame by now, so count this
+                # connection as a client.
                 self.client_info.count_as_unauthenticated()
             except Overloaded as error:
                 self.hang_up(error)
@@ -314,9 +325,10 @@ class NativeConnection(asyncio.Protocol):
             self.ping()
 
     def _extend_idle_deadline(self) -> None:
-        """Keep the client from timing out while this node has paused reading.
+        """Reset the idle timer while this node has paused reading from the client.
 
-        A slow client only counts as alive if the write buffer is shrinking.
+        If reading was paused because the client is slow to read responses, the timer is reset only
+        if the write buffer has shrunk since the last check.
         """
         if self._is_reading or self.transport is None:
             return
@@ -335,7 +347,8 @@ class NativeConnection(asyncio.Protocol):
 
     def superseded(self, record: Record, by: int) -> None:
         """Notify the client that another session has replaced one of its instances."""
-        if by != record.instance.incarnation:  # An equal incarnation is the same provider.
+        # If the incarnation is unchanged, the same provider registered again and nothing was lost.
+        if by != record.instance.incarnation:
             holding = wire.Holding(record.instance.service, record.instance.id, by)
             self.send(wire.SUPERSEDED, 0, wire.encode(holding))
 
@@ -349,8 +362,8 @@ class NativeConnection(asyncio.Protocol):
         if not (self.is_tls or self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
             return
-        # Batch the frames. A transport write costs more than building a typical response,
-        # especially with TLS.
+        # Buffer the frame so that several frames are sent in one write. Writing to the transport is
+        # more expensive than building a typical response, especially with TLS.
         if not self._outbox:
             self._server.flush_soon(self)
         self._outbox += encode_frame(kind, frame_id, body)
@@ -393,14 +406,16 @@ class NativeConnection(asyncio.Protocol):
         self._held_back.clear()
         try:
             transport.write_eof()
-        except (OSError, NotImplementedError):  # Already broken, or TLS (no half-close).
+        except (OSError, NotImplementedError):
+            # The connection is already broken, or it uses TLS, which does not support half-close.
             transport.close()
         asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 
     def going(self, *, is_stopping: bool, to: str = "") -> None:
         """Ask the client to reconnect to another node, preferably at the address ``to``.
 
-        With ``is_stopping``, closing the connection does not start the session's grace period.
+        Pass ``is_stopping=True`` if this node is shutting down. The session's grace period then
+        does not start when the connection closes.
         """
         self.is_going_away = True
         self._is_leaving = is_stopping

@@ -80,16 +80,20 @@ if TYPE_CHECKING:
     from waypost._server.api.native.connection import NativeConnection
 
 TASKS_MAX: Final = 256
-"""The maximum number of slow requests in progress per connection.
+"""The maximum number of long-running requests in progress per connection.
 
-Each needs a task, so the limit bounds the memory that one client can use.
+Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
 """
 _LISTED_AT_ONCE: Final = 2_000
-"""Above this number of instances, the service list is built in a task that yields to the event
-loop, so that other requests are not delayed.
+"""The largest number of instances for which the service list is built synchronously.
+
+For a larger catalog, the list is built in a task that yields to the event loop, so that other
+requests are not delayed.
 """
 _PER_SERVICE_REQUESTS: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
-"""Request kinds that are authorized per service, after their body has been decoded."""
+"""The request kinds whose permission check depends on the service, and therefore runs after the
+body has been decoded.
+"""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
@@ -121,9 +125,12 @@ class RequestHandler:
         self._node = node
         self._registry = registry
         self._reads: ReadView
-        """The principal's view of this site. The handshake sets it before any read is served."""
+        """The local site's data, filtered by the client's permissions.
+
+        It is set during the handshake, before any read is served.
+        """
         self._across: ReadView
-        """The principal's view of all sites."""
+        """The data of all sites, filtered by the client's permissions."""
         self._watches = NativeWatches(connection, node)
         self._is_catching_up = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -137,12 +144,15 @@ class RequestHandler:
         self.is_handshake_done = False
         self.agent = ""
         self.client = ""
-        """The client id from HELLO, if any.
+        """The client id from the HELLO frame, if any.
 
-        Together with the frame id, it identifies a write for deduplication.
+        The client id and the frame id together identify a write, so that duplicates can be
+        detected.
         """
         self.session = ""
-        """The catalog id of the session that is attached to this connection."""
+        """The id under which the catalog stores this connection's session, or "" if no session is
+        attached.
+        """
         self._session_name = ""
         """The name that the client chose for the attached session."""
 
@@ -174,7 +184,7 @@ class RequestHandler:
         return self._watches.have_confirmed
 
     def catch_up(self) -> None:
-        """Send the watches the updates they missed, until the write buffer is full again."""
+        """Send pending watch updates until none are left or the write buffer is full."""
         self._is_catching_up = False
         self._watches.catch_up()
 
@@ -194,7 +204,7 @@ class RequestHandler:
             self._node.sessions.disconnected(self._connection, self.session, self._node.clock())
 
     def reconsider(self) -> None:
-        """Recheck the client's permissions, and close the connection if they no longer suffice."""
+        """Recheck the client's permissions, and close the connection if they are insufficient."""
         principal = self._principal
         if not self.is_handshake_done:
             return
@@ -242,7 +252,7 @@ class RequestHandler:
             node.offer(body, range(plain), self, frame_id, origin, NATIVE)
             return
         commands: list[Any] = wire.decode_write(body)
-        if plain:  # The log prefixes session names with the identity.
+        if plain:  # Replace the client's session name with the full session id.
             commands = [replace(c, session=self.session) if c.session else c for c in commands]
         node.admit("register" if plain or self._prepare(commands) else "deregister")
         if principal is None:
@@ -259,14 +269,14 @@ class RequestHandler:
         self._connection.send(wire.OUTCOMES, request_id, wire.encode((revision, outcomes)))
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Report that a write was rejected as a whole, or that its outcome is unknown."""
+        """Notify the client that an entire write was rejected, or that its outcome is unknown."""
         self._connection.write_ended()
         self._connection.fault(request_id, error)
 
     def _prepare(self, commands: list[ClientCommand]) -> bool:
         """Validate the commands and convert them in place to the form stored in the log.
 
-        Return True if any command does more than deregister an instance.
+        Return False if all commands are deregistrations, and True otherwise.
         """
         if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
             raise Invalid(
@@ -317,7 +327,7 @@ class RequestHandler:
         return Register(instance, session, command.health, command.why)
 
     def _check_command(self, command: CheckCommand) -> CheckCommand:
-        """Return a check command with its canonical service name and the check's origin set."""
+        """Normalize a check command's service name, and record the client's address in it."""
         if isinstance(command, PutCheck):
             (check,) = self._registry.checks_from(
                 self._client_address, (command.check,), self._principal
@@ -443,7 +453,8 @@ class RequestHandler:
             )
         try:
             self._principal = self._connection.client_info.identify(hello.token)
-        # On Unauthenticated, a client keeps its cache and waits for a new token.
+        # Convert Denied to Unauthenticated. Clients respond to Unauthenticated by keeping their
+        # cache and waiting for a new token.
         except Denied as error:
             raise Unauthenticated(error.message) from None
         self._update_views()
@@ -493,9 +504,10 @@ class RequestHandler:
         self._respond_later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(request))
 
     def _certificate(self, body: bytes) -> bytes:
-        """Return the registry's certificate, or sign a client certificate if ``body`` has a CSR.
+        """Return the registry's CA certificate, or issue a client certificate.
 
-        The client certificate authenticates the same principal as the connection's token.
+        A client certificate is issued if ``body`` contains a signing request. It grants the same
+        access as the token that this connection uses.
         """
         if not body:
             return self._node.certificate
@@ -511,9 +523,10 @@ class RequestHandler:
         )
 
     async def _audit(self, kind: int, ago_ms: int) -> bytes:
-        """Return the next chunk of the audit or access log.
+        """Return the next chunk of the audit log or the access log.
 
-        A non-negative ``ago_ms`` starts a new read at that many milliseconds in the past.
+        If ``ago_ms`` is not negative, start over with the entries of the last ``ago_ms``
+        milliseconds.
         """
         if ago_ms >= 0:
             audit = self._registry.identities.audit
@@ -552,7 +565,7 @@ class RequestHandler:
         self._offer(command, Attaching(self, command), frame_id)
 
     def _id_of(self, session: str) -> str:
-        """Return the catalog id for a session name chosen by the client."""
+        """Convert a session name chosen by the client to the session's id in the catalog."""
         if self._principal is None or not session:
             return session
         return session_of(self._principal.identity.name, session)
@@ -576,7 +589,7 @@ class RequestHandler:
             node.own_session(
                 attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, connection
             )
-            if connection.transport is None:  # The connection closed before the commit.
+            if connection.transport is None:  # The client disconnected while attaching.
                 node.sessions.disconnected(connection, attach.session, node.clock())
         holds = self._registry.holdings(attach.session)
         connection.send(
@@ -636,7 +649,7 @@ class RequestHandler:
         if request.consistency == "default" and not is_behind:
             self._connection.send(wire.RESOLVED, frame_id, reads.resolve_encoded(request))
         else:
-            reads.catalog.service(service)  # Raise Denied now instead of after the wait.
+            reads.catalog.service(service)  # Raises Denied early if the client lacks access.
             self._respond_later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
 
     def _list(self, frame_id: int, min_revision: int) -> None:
@@ -698,7 +711,7 @@ class RequestHandler:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)
-            if kind == wire.ALLOWED:  # Rotating the secret invalidates the operator's own token.
+            if kind == wire.ALLOWED:  # A secret rotation may invalidate this client's token.
                 self.reconsider()
 
         task = asyncio.get_running_loop().create_task(run())
@@ -725,10 +738,10 @@ def _invalid(error: Exception) -> Invalid:
 
 
 class Attaching:
-    """Receives the result of an ``Attach`` command.
+    """The callback object that receives the result of an ``Attach`` command.
 
-    ``Attaching`` and ``Detaching`` are separate objects because the frame id cannot distinguish
-    their results from those of ordinary writes. A client may use the same id for two requests.
+    ``RequestHandler`` cannot receive this result directly. A client may use the same frame id for
+    two requests, so the id alone does not distinguish the result from that of an ordinary write.
     """
 
     __slots__ = ("_attach", "_handler")
@@ -738,7 +751,7 @@ class Attaching:
         self._attach = attach
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """Complete the ATTACH request after the commit."""
+        """Complete the ATTACH request after its command has been committed."""
         self._handler.attached(self._attach, request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
@@ -747,7 +760,7 @@ class Attaching:
 
 
 class Detaching:
-    """Receives the result of a ``Detach`` command."""
+    """The callback object that receives the result of a ``Detach`` command."""
 
     __slots__ = ("_handler", "_session")
 

@@ -20,18 +20,18 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
 
 _IDLE_CHECK_S: Final = 1.0
-"""The interval between idle checks.
+"""The interval between checks for idle connections.
 
-It is short compared with ``wire.DEADLINE_MS``, so dead connections are closed close to their
+It is much shorter than ``wire.DEADLINE_MS``, so a dead connection is closed soon after its
 deadline.
 """
 _GOING_S: Final = 0.2
-"""How long clients get to finish their requests on shutdown if no other node is reachable.
+"""How long shutdown waits for clients to finish their requests if no other node is reachable.
 
-It is short because there is no failover to wait for.
+The wait is short because the clients have no other node to move to.
 """
 _FLUSHING_S: Final = 0.2
-"""How long closing connections get to flush.
+"""How long shutdown waits for connections to flush their buffers.
 
 It is short so that a client that is not reading cannot delay shutdown.
 """
@@ -44,16 +44,20 @@ _LEAVING_S_MAX: Final = 10.0
 period of 30 s.
 """
 _SENT_HISTORY_MAX: Final = 10
-"""The number of rebalancing rounds after which a client that has not moved is assumed to stay, so
-that another client can be moved instead.
+"""The number of rebalancing rounds to wait for a client that was asked to move to another node.
+
+After that, the server assumes that the client will not move, and may ask a different client.
 """
 _STEP_S: Final = 0.25
-"""How long shutdown waits for a client to disconnect before notifying the next batch, so that
-unresponsive clients do not hold up the rest.
+"""How long shutdown waits for a client to disconnect before it asks more clients to move.
+
+The timeout prevents unresponsive clients from delaying the others.
 """
 _IDLE_STEPS_MAX: Final = 8
-"""Shutdown stops waiting after this many consecutive steps (2 s) without a disconnect, because the
-remaining clients are unlikely to move.
+"""The number of consecutive ``_STEP_S`` intervals without a disconnect (2 s in total) after which
+shutdown stops waiting.
+
+Clients that have not moved by then are unlikely to move at all.
 """
 
 
@@ -122,10 +126,10 @@ class NativeServer:
         self._send_going(LEAVING_MAX)
 
     def spread_clients(self, places: list[str]) -> None:
-        """Ask one client to move to each of the given addresses.
+        """Rebalance connections by asking one client to move to each of the given addresses.
 
-        Clients that were asked recently and are still connected count toward the total. Moving can
-        be slow on a busy machine, and too many clients would leave otherwise.
+        A move can be slow on a busy machine. To avoid moving too many clients, subtract the clients
+        that were asked recently and are still connected.
         """
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
         staying = [each for each in self._connections if not each.is_going_away]
@@ -154,12 +158,15 @@ class NativeServer:
         await self._until_left(_FLUSHING_S)
         self._has_stopped = True
         for connection in self.connections:
-            connection.abort()  # The client is not reading its last frames.
+            connection.abort()  # The client did not read its remaining data in time.
         if self._native_port is not None:
             await self._native_port.closed()
 
     async def _until_gone(self) -> None:
-        """Ask the clients to move, and wait until all have disconnected or progress stops."""
+        """Ask the clients to move to other nodes, and wait for them to disconnect.
+
+        Stop waiting after a timeout, or if no client has disconnected for a while.
+        """
         loop = asyncio.get_running_loop()
         end, alone = loop.time() + _LEAVING_S_MAX, 0
         self._send_going(LEAVING_MAX)
@@ -172,7 +179,7 @@ class NativeServer:
         self._send_going(len(self._to_notify))
 
     def _send_going(self, count: int) -> None:
-        """Send a GOING frame to up to ``count`` of the clients that have yet to be notified."""
+        """Send a GOING frame, which asks a client to move, to up to ``count`` more clients."""
         while count > 0 and self._to_notify:
             connection = self._to_notify.pop()
             if connection in self._connections:
@@ -208,7 +215,11 @@ class NativeServer:
             due = loop.time() + _IDLE_CHECK_S
             await asyncio.sleep(_IDLE_CHECK_S)
             if loop.time() - due > _IDLE_CHECK_S / 2:
-                continue  # The event loop stalled, so client frames may still be unread.
-            self._send_going(LEAVING_MAX)  # Clients that cannot move must not block the rest.
+                # The event loop was blocked, so frames from active clients may still be unread.
+                # Skip this check to avoid mistaking those clients for idle ones.
+                continue
+            # If clients are being moved to other nodes, notify the next batch now. Otherwise,
+            # clients that fail to move would hold up the rest.
+            self._send_going(LEAVING_MAX)
             for connection in self.connections:
                 connection.check_idle()

@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class NativeWatch:
-    """Receives the updates of one ``ReadView`` watch and sends them as frames."""
+    """A watch on a native connection.
+
+    It receives updates from a ``ReadView`` and sends them to the client as frames.
+    """
 
     __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "reads", "watcher")
 
@@ -38,7 +41,10 @@ class NativeWatch:
         self.watcher: Watcher
         self.consumer: Consumer | None = None
         self.grants: Grants | None = None
-        """For a partial watch, the principal's grants when the watch started."""
+        """The client's grants when the watch started.
+
+        Set only if the watch omits services that the client may not access.
+        """
 
     @property
     def is_slow(self) -> bool:
@@ -49,7 +55,10 @@ class NativeWatch:
         self.send_next_part()
 
     def send_next_part(self) -> None:
-        """Send the next frame of a pending snapshot. Changes are held back until it is complete."""
+        """Send the next frame of a pending snapshot.
+
+        No changes are sent until the snapshot is complete.
+        """
         if self._unsent is None:
             return
         revision, left, rows = self._unsent
@@ -111,7 +120,7 @@ class NativeWatches:
     def begin(
         self, watch_id: int, watch: wire.Watch, principal: Principal | None, reads: ReadView
     ) -> None:
-        """Open a watch and send its initial snapshot or the changes it missed."""
+        """Open a watch, and send either a snapshot or the changes that the client has missed."""
         service = watch.service if watch.service == ALL else validate_service(watch.service)
         limited = principal if principal is not None and principal.is_limited else None
         self._was_limited = limited is not None
@@ -142,8 +151,9 @@ class NativeWatches:
             holds_other_sites=watch.holds_other_sites,
         )
         native.watcher = native.reads.begin_watch(service, native, watch.since, options)
-        # A grant for 'orders' allows watching 'orders.b' (that service at site b), but must not
-        # expose the load of the service 'b/orders'.
+        # Sending weights requires a separate permission check. A grant for 'orders' allows watching
+        # 'orders.b', which is the same service at site b. It must not also expose the load data of
+        # the unrelated service 'b/orders'.
         if watch.weights and (
             limited is None or may_request(limited.identity, wire.WATCH, service)
         ):
@@ -187,7 +197,7 @@ class NativeWatches:
             native.reads.confirm_watch(native.watcher, min(revision, native.watcher.sent))
 
     def catch_up(self) -> None:
-        """Send each watch the updates it missed, until the write buffer is full again."""
+        """Send pending updates for each watch until none are left or the write buffer is full."""
         for native in list(self._open.values()):
             if self._connection.is_slow:
                 break
@@ -201,6 +211,6 @@ class NativeWatches:
 
 
 def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:
-    """Raise ``Denied`` if the service that a name resolves to is hidden from the principal."""
+    """Raise ``Denied`` if the principal is not allowed to watch the named service."""
     if principal is not None and not reads.across_sites().catalog.shows(name):
         raise denied(principal.identity, f"watch {name!r}" if name else "watch")

@@ -78,16 +78,21 @@ class RestApi(HttpApi[Operation]):
     def filtered_for(self, reads: ReadView) -> "RestApi":
         """Return a copy of the API that reads through ``reads``.
 
-        The copy can share the cache, because entries are per service and contain no check data.
+        The copy can safely share the response cache. Each entry covers a single service and
+        contains no health check data, so it is the same for every client that may access the
+        service.
         """
         seen = copy.copy(self)
         seen.reads = reads
         return seen
 
     def at_once(self, scope: Scope) -> AtOnce:
-        """Resolve a service without creating a task, if the request has no filters.
+        """Handle an unfiltered service lookup without creating a task.
 
-        For a linearizable read, the first call returns a read barrier to wait for.
+        Return None for any other request.
+
+        For a linearizable read, the first call returns a future that completes when this node is up
+        to date.
         """
         path, query = scope["path"], scope["query_string"]
         is_plain = scope["method"] == "GET" and query in (b"", _LINEARIZABLE)
@@ -136,7 +141,7 @@ class RestApi(HttpApi[Operation]):
         return BufferedResponse(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
-        """Return the resolvable instances of a service as JSON, or None if it is unknown."""
+        """Return the usable instances of a service as JSON, or None if the service is unknown."""
         catalog = self.reads.catalog
         revision = catalog.service_revision(service)
         if revision is None:

@@ -354,7 +354,7 @@ def check_view(state: CheckState) -> CheckView:
 
 
 def _ms(seconds: float) -> int:
-    """Convert seconds to milliseconds, without rounding an invalid value into range."""
+    """Convert seconds to milliseconds, without rounding an invalid value to a valid one."""
     exact = round(min(max(seconds, -1.0), 1e12) * 1000, 6)
     whole = math.floor(exact) if exact < 1e6 else math.ceil(exact)
     return whole or (-1 if seconds else 0)
@@ -714,7 +714,8 @@ def _types_at(path: str, body: bytes, kind: type[msgspec.Struct]) -> list[inspec
     types = [inspect.type_info(kind)]
     for index, name in _PLACES.findall(path):
         types = [inner for each in types for inner in _nested_types(each, name)]
-        with suppress(LookupError, TypeError):  # The body may contain a duplicate key.
+        # The lookup can fail if the body has duplicate keys.
+        with suppress(LookupError, TypeError):
             value = value[int(index) if index else name]
         types = [each for each in types if _matches_tag(each, value)] or types
     return types

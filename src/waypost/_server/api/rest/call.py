@@ -55,7 +55,7 @@ class Call:
 
     @property
     def sender(self) -> str:
-        """The client's address, or "" if the request was relayed for another client."""
+        """The client's address, or "" if a proxy, a browser or a health probe sent the request."""
         client = self.request.client
         return "" if client is None else sender_of(client.host, self.request.headers)
 

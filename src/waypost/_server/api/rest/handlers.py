@@ -251,10 +251,10 @@ def service_response(
 
 
 def etag(instances: bytes) -> str:
-    """Return a weak ETag for the encoded instances, independent of the revision.
+    """Return a weak ETag that depends only on the encoded instances, not on the revision.
 
-    The hash differs between processes. The only cost is one full response when a client switches to
-    another node.
+    Python's hash differs between processes. A client that switches to another node therefore
+    receives one full response instead of a 304, which is harmless.
     """
     return f'W/"{hash(instances) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
 
@@ -273,14 +273,15 @@ def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
 
 
 async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
-    """Stream a snapshot or the missed changes, followed by every new change in order."""
+    """Stream a snapshot or the changes that the client has missed, followed by all new changes."""
     services = frozenset(map(validate_service, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
     streams = call.api.streams
     streams.admit()
-    # For several services, filter a single watch on all services. Separate watches would advance
-    # independently, so there would be no single event id to resume from.
+    # To watch several services, open one watch on all services and filter its events. Separate
+    # watches would each be at a different revision, so the client would have no single event id to
+    # resume from.
     alone = next(iter(services)) if len(services) == 1 else ""
     items = follow(call.reads.across_sites(), PRINCIPAL.get(), alone, since, services)
     return EventStream(streams, items, await anext(items), frozenset() if alone else services)

@@ -96,8 +96,8 @@ def document(operations: Iterable[Operation]) -> bytes:
             "components": {"schemas": components},
         }
     )
-    # The schemas use the native protocol's field name, which ``status_json_view`` renames in
-    # responses.
+    # The generated schemas use the native protocol's field name "trouble". HTTP responses rename
+    # this field to "unready_reason", so the document must do the same.
     return encoded.replace(b'"trouble"', b'"unready_reason"')
 
 

@@ -31,10 +31,11 @@ log = logging.getLogger("waypost.api.http")
 
 STREAMS_MAX: Final = FEEDS_MAX
 BOOKMARK_S: Final = 10.0
-"""The longest time without an event while only unwatched services change.
+"""How long a stream may go without events before a bookmark is sent, if only unwatched services are
+changing.
 
-The bookmark keeps the client's resume point recent and keeps proxies from closing the stream as
-idle.
+A bookmark is an event that contains only the current revision. It gives the client a recent
+revision to resume from, and prevents proxies from closing the stream as idle.
 """
 RECONNECT_MS: Final = 1000
 """The reconnection delay that is sent to clients.
@@ -42,8 +43,9 @@ RECONNECT_MS: Final = 1000
 It is shorter than the browser default of a few seconds, so watches resume soon after a restart.
 """
 _RECORDS_AT_ONCE: Final = 200
-"""The number of snapshot records encoded per call, which keeps each step short enough not to block
-the event loop.
+"""The number of snapshot records to encode at a time.
+
+It is small enough that encoding does not block the event loop noticeably.
 """
 _FINAL_CHUNK_TIMEOUT_S: Final = 0.2
 """The timeout for sending the final chunk.
@@ -156,9 +158,10 @@ def _snapshot(revision: Revision, records: Iterator[Record]) -> Iterator[bytes]:
 
 
 def _changes(revision: Revision, changes: list[Change]) -> Iterator[bytes]:
-    """Yield one event per change.
+    """Yield one server-sent event per change.
 
-    Only the last event of a revision has an id, so a client never resumes within a revision.
+    Only the last event of each revision has an id, so a client never resumes in the middle of a
+    revision.
     """
     for position, change in enumerate(changes, 1):
         is_last = position == len(changes)
