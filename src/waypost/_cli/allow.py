@@ -197,7 +197,7 @@ def _token_from(file: Path | None) -> str:
 async def _allow(server: str, request: AccessRequest, token: str, *, is_new: bool) -> int:
     if is_new:
         known = await request_access(server, AccessRequest("list", request.name))
-        if known.identities:  # An existing identity keeps its tokens.
+        if known.identities:  # The identity already exists, so do not replace its tokens.
             request, token = msgspec.structs.replace(request, sha256=b""), ""
     state = await request_access(server, request)
     if token and is_new:
@@ -206,7 +206,7 @@ async def _allow(server: str, request: AccessRequest, token: str, *, is_new: boo
     changed = "allowed" if state.outcome else "unchanged"
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
     more = f" Run 'waypost rotate {request.name}' to issue a new token." if is_hidden else ""
-    if token:  # The user supplied the token, so print a placeholder instead.
+    if token:  # The user already has the token, so print a placeholder in its place.
         more = f" Its clients connect with WAYPOST={connection_string_for('TOKEN', server, state)}"
     _report(
         f"Identity {request.name} is {changed}.{more}",

@@ -80,7 +80,7 @@ def _shown(did: dict[str, object]) -> tuple[str, str, str]:
 
 
 async def _compare(ago_ms: int, server: str) -> int:
-    """Report the revisions at which a node's audit log differs from the majority."""
+    """Report the revisions at which a node's audit log differs from that of most other nodes."""
     registry = parse_connection_string(server)
     cluster = await request_cluster(server, wire.ClusterRequest("status"))
     trails: dict[str, dict[int, bytes]] = {}
@@ -88,7 +88,8 @@ async def _compare(ago_ms: int, server: str) -> int:
         if member.role != "away":
             addresses = [member.address] if member.address else registry.addresses
             node = connection_text(registry.token, addresses, registry.fingerprint)
-            # This request makes the node catch up with the log first.
+            # The response is not needed. The request forces the node to apply all committed log
+            # entries, so that its audit log is up to date.
             await request_access(node, wire.AccessRequest("list"))
             trails[member.name] = await _digests(node, ago_ms)
     # Each node is queried at a slightly different time, so the logs can start at different
@@ -123,7 +124,7 @@ async def _compare(ago_ms: int, server: str) -> int:
 
 
 async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
-    """Return a hash of the audit entries of each revision."""
+    """Return a mapping from each revision to a hash of its audit log entries."""
     found: dict[int, bytes] = {}
     async for chunk in read_audit(server, ago_ms):
         for text in chunk.splitlines():

@@ -61,7 +61,7 @@ async def _connected(
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
-    """Return a hint to append to an unknown-service or unknown-instance error, if there is one."""
+    """Return a hint for an unknown service or instance, such as a similar name, or "" if none."""
     if instance_id and core_of(registry).site_names:
         for record in (await registry.resolve(service, health="any")).records:
             if record.site and record.instance.id == instance_id:
@@ -85,7 +85,7 @@ def run(work: Work, what: str, server: str) -> int | None:
     except WaypostError as error:
         return report_failure(error, what, server)
     except BrokenPipeError:
-        return PIPE_CLOSED  # The reader closed the pipe, as `head` does.
+        return PIPE_CLOSED  # The reader, such as `head`, closed the pipe.
 
 
 def report_failure(error: WaypostError, what: str, server: str) -> int:

@@ -40,13 +40,13 @@ FSYNC_GOOD_MS: Final = 10.0
 FSYNC_BAD_MS: Final = 150.0
 """The median fsync latency above which leadership is unstable. It equals the election timeout."""
 FSYNCS: Final = 100
-"""The number of fsyncs to time, which is the minimum for a 99th percentile."""
+"""The number of fsync calls to time. At least 100 samples are needed for a 99th percentile."""
 FSYNC_BYTES: Final = 4096
-"""The size of each test write: one page, like a small log append."""
+"""The size of each test write. One page is about the size of a small log append."""
 STALL_GOOD_MS: Final = 50.0
-"""The scheduling delay limit, a third of the election timeout.
+"""The longest scheduling delay that is rated good, which is a third of the election timeout.
 
-A leader with longer delays occasionally loses leadership.
+With longer delays, a leader occasionally misses heartbeats and loses its leadership.
 """
 FREE_BAD: Final = 256 << 20
 """Free space below this size is rated bad. It is enough for only 16 log segments."""
@@ -57,17 +57,27 @@ FILES_BAD: Final = 1_024
 FILES_POOR: Final = 65_536
 """The recommended open-file limit. Each client connection uses one file descriptor."""
 TIMEOUT_S: Final = 2.0
-"""The timeout for querying a member. Short, so that a dead member does not delay the report."""
+"""The timeout for querying a member.
+
+It is short so that an unreachable member does not delay the report.
+"""
 SLOW_MS: Final = 50.0
-"""The round-trip time limit, a third of the election timeout. Slower heartbeats may be too late."""
+"""The longest round-trip time that is rated good, which is a third of the election timeout.
+
+With more latency, heartbeats may arrive too late.
+"""
 CONTACT_TIMEOUT_MS: Final = 2_000
-"""How long a peer may be silent before it is reported. This spans many heartbeats."""
+"""How long a node may go without contact with a peer before this is reported as a problem.
+
+This time spans many heartbeats.
+"""
 CLOCK_POOR_S: Final = 60
 """Clock skew above this limit is rated poor, because audit timestamps become misleading."""
 CLOCK_BAD_S: Final = 86_400
 """Clock skew above this limit is rated bad.
 
-HTTPS certificates are backdated by this much, so more skew can make them invalid.
+HTTPS certificates are backdated by one day, so a clock that is further behind rejects them as not
+yet valid.
 """
 _NAPS: Final = 50
 _NAP_S: Final = 0.005
@@ -220,7 +230,7 @@ def check_port(name: str, port: int) -> Finding:
 def check_disk(directory: Path) -> list[Finding]:
     """Check the free space, file system type and fsync latency of a data directory."""
     there = directory.absolute()
-    while not there.is_dir():  # Use the nearest existing parent of a planned directory.
+    while not there.is_dir():  # If the directory does not exist yet, check its parent.
         there = there.parent
     found = [_check_room(there)]
     kind = file_system_of(there)
@@ -527,7 +537,7 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
             Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
         )
     for name, status in up.items():
-        if not status.writable:  # Older nodes only check their disk and do not report a reason.
+        if not status.writable:  # Older versions do not report a reason, so one is supplied here.
             unready_reason = status.unready_reason or f"Node {name} does not accept writes."
             remedy = (
                 "Make sure that the node can reach a majority of the members and has free "

@@ -54,7 +54,10 @@ COMMANDS: Final = {
 SERVER_COMMANDS: Final = ("serve", "snapshot", "sync", "demo", "bench")
 """The commands that require the ``waypost[server]`` extra."""
 _GC_YOUNG: Final = 50_000
-"""The garbage collector's first threshold. High, so that imports rarely trigger a collection."""
+"""The garbage collector's threshold for the youngest generation.
+
+It is high so that imports rarely trigger a collection.
+"""
 _REMEDIES: Final = {
     errno.ENOENT: "Create the directory first, or use another path.",
     errno.ENOTDIR: "Part of the path is a file. Use a path inside a directory.",
@@ -126,18 +129,21 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
     """Set up the process, run the command line and return the exit code."""
     for stream, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, stream) is None:
-            # The stream was closed at startup. Fill its descriptor with /dev/null, or a socket
-            # could reuse the number and receive stray output.
+            # The stream was closed at startup. Open /dev/null in its place, because otherwise a
+            # socket could reuse the file descriptor and receive output that was meant for the
+            # stream.
             setattr(sys, stream, Path(os.devnull).open(mode))  # noqa: SIM115  (stays open until exit)
-    # Most commands exit soon after their imports, which create no garbage. Collecting during the
-    # imports and again at interpreter shutdown would take a fifth of the run time.
+    # Most commands spend their time on imports, which create no garbage, and then exit. Avoid
+    # garbage collection during the imports and at interpreter shutdown, because it would take a
+    # fifth of the run time.
     gc.set_threshold(_GC_YOUNG)
     code = run(command, name)
     gc.freeze()
     try:
         sys.stdout.flush()
     except OSError:
-        # Otherwise, Python would flush again at shutdown, fail, and override the exit code.
+        # Redirect stdout to /dev/null. Otherwise, Python's own flush at shutdown would fail too and
+        # change the exit code.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return code
 
@@ -146,7 +152,7 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
     """Run the command in ``sys.argv``, print any error as one line, and return the exit code."""
     try:
         code = command.main(prog_name=name, standalone_mode=False) or exits.OK
-        with contextlib.suppress(BrokenPipeError):  # The reader closed the pipe, as `head` does.
+        with contextlib.suppress(BrokenPipeError):  # The reader, such as `head`, has exited.
             sys.stdout.flush()
         return code
     except click.UsageError as error:

@@ -78,7 +78,11 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
 
 
 def _confirm(question: str) -> bool:
-    """Prompt on stdout. ``click.confirm`` can prompt on stderr, which may be redirected."""
+    """Ask a yes/no question on stdout, and return True if the user answers yes.
+
+    ``click.confirm`` is not used because it may write the prompt to stderr, which could be
+    redirected.
+    """
     print(f"{question} [y/N] ", end="", flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 

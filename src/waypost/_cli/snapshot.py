@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     )
 
 _READ_BYTES: Final = 1 << 18
-"""The download chunk size. Large enough to make the per-read overhead negligible."""
+"""The download chunk size. It is large enough to make the overhead of each read negligible."""
 _HTTP_TIMEOUT_S: Final = 30.0
 """The socket timeout. It gives the node time to prepare a large snapshot."""
 _PROGRESS_EVERY_S: Final = 0.1

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from waypost._server.sync.reconciler import SyncStep
 
 HOLD: Final = "5m"
-"""The default for ``--hold``. It gives a restarted source time to get its registrations back."""
+"""The default for ``--hold``.
+
+It gives providers time to register again after the source registry restarts.
+"""
 ROWS_MAX: Final = 200
 """The maximum number of table rows, to avoid flooding the terminal. JSON output is complete."""
 _FILE: Final = click.Path(exists=True, dir_okay=False)
@@ -113,7 +116,8 @@ def sync(
         return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
     if operation == "diff" or dry_run:
         steps = asyncio.run(work.differences())
-        # With the wrong layout, no source entry is readable. Don't report that as being in sync.
+        # If the URL specifies the wrong data layout, none of the source's entries can be parsed and
+        # there are no differences. Do not report that case as being in sync.
         is_blind = source.unreadable and all(
             entry.source for each in source.services.values() for entry in each.values()
         )

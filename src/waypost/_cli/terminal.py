@@ -16,8 +16,8 @@ import click
 _CONTROL_CHARACTERS: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
-"""Matches control characters, line separators, bidirectional controls, and surrogates, which cannot
-be encoded.
+"""Matches the characters that are unsafe to print: control characters, line separators,
+bidirectional controls and surrogates.
 """
 
 
@@ -27,12 +27,12 @@ def visible(text: str) -> str:
 
 
 def visible_json(text: str) -> str:
-    """Replace control characters in JSON text with JSON escapes, which preserves its value."""
+    """Replace control characters in JSON text with JSON escapes. The decoded value is unchanged."""
     return _CONTROL_CHARACTERS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def sentence(text: str) -> str:
-    """Add a final period if it is missing, as it often is in messages from click or the OS."""
+    """Add a final period if the text has none. Messages from click or the OS often lack one."""
     return text if text.endswith((".", "?", "?)")) else f"{text}."
 
 

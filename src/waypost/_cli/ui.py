@@ -33,7 +33,10 @@ KEY_HEADER: Final = "X-Waypost-Key"
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
 _FILES: Final = re.compile(r"/|/console/[a-z_]+\.(js|css)")
 _TIMEOUT_S: Final = 30.0
-"""The upstream socket timeout. It is three times the 10 s bookmark interval of an event stream."""
+"""The socket timeout for requests to the registry.
+
+An event stream sends a bookmark event every 10 s, so this allows for three intervals.
+"""
 
 
 @click.command(short_help="Open the web console in your browser.")
@@ -79,7 +82,8 @@ class RegistryHttp:
         if status.has_users_certificate:
             return address.host, status.https_port, ssl.create_default_context()
         tls = ssl.create_default_context(cadata=(await read_certificate(self._server)).decode())
-        # This CA signs only the registry's own nodes, and any node is acceptable.
+        # Skip the host name check. This CA issues certificates only to the registry's own nodes,
+        # and it does not matter which of them responds.
         tls.check_hostname = False
         return address.host, status.https_port, tls
 

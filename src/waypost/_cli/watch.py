@@ -91,7 +91,8 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
         await watch.ready()
         log_events()
         taking = asyncio.ensure_future(watch.take())
-        # The initial instances are available immediately. If there are none, take() stays pending.
+        # Let take() run once. It returns the initial instances immediately, or stays pending if
+        # there are none.
         await asyncio.sleep(0)
         state: dict[tuple[str, str], Record] = {}
         if taking.done():
@@ -124,8 +125,9 @@ def _when_unread() -> "asyncio.Future[int]":
         unread.set_result(exits.PIPE_CLOSED)
 
     if stat.S_ISFIFO(os.fstat(stdout).st_mode):
-        # The write end of a pipe becomes readable only when its reader is gone. Windows cannot
-        # poll a pipe, so there the next write fails instead.
+        # The event loop reports the write end of a pipe as readable only when the reader has closed
+        # it. Windows cannot poll a pipe, so on Windows the closed pipe is detected at the next
+        # write.
         with contextlib.suppress(NotImplementedError):
             loop.add_reader(stdout, gone)
     return unread

@@ -91,7 +91,8 @@ def bootstrap_of(
 ) -> dict[str, Any]:
     """Build the bootstrap configuration for ``servers``, given as ``HOST:PORT[,HOST:PORT]``."""
     addresses = [_address(one.strip()) for one in servers.split(",")]
-    # With TLS, the target is checked against the certificate, so each node needs its own entry.
+    # With TLS, gRPC verifies the certificate against the target name. Several nodes therefore
+    # cannot be combined into one target.
     groups = [[each] for each in addresses] if tls else [addresses]
     return {
         "xds_servers": [

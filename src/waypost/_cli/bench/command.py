@@ -41,7 +41,10 @@ from waypost.model import Instance, Record
 SERVICES: Final = 100
 """The number of services in the write benchmark, which gives about 100 instances each."""
 INSTANCES: Final = 10_000
-"""The number of instance ids that the write benchmark reuses, so the catalog stops growing."""
+"""The number of distinct instance ids in the write benchmark.
+
+Ids are reused, so the catalog does not grow without limit.
+"""
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -192,7 +195,8 @@ def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> No
     for policy in policies or sorted(POLICIES):
         pool = Pool(policy, random=random, clock=time.perf_counter_ns)
         pool.replace(records)
-        took: list[float] = []  # Seconds per 1,000 picks, which equals milliseconds per pick.
+        # Each value is the time for 1,000 picks in seconds, which equals milliseconds per pick.
+        took: list[float] = []
         end = time.perf_counter() + seconds
         while time.perf_counter() < end or not took:
             began = time.perf_counter()

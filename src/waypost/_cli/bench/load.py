@@ -28,12 +28,15 @@ from waypost.errors import Unavailable
 from waypost.model import Instance, Query
 
 COMMANDS_PER_FRAME_MAX: Final = 128
-"""The batch size limit, which splits a large window into several pipelined frames."""
+"""The maximum number of commands per frame.
+
+If more operations are in flight, they are split across several pipelined frames.
+"""
 WARM_UP_S: Final = 0.5
 """How long the load runs before measuring starts, so that connection setup is excluded."""
 WATCHED: Final = "bench-watch"
 _ID_MAX: Final = 0xFFFF_FFFF
-"""The largest frame id, which is a 32-bit field."""
+"""The largest frame id. Frame ids are unsigned 32-bit integers."""
 _VERSION: Final = b"v%08d"
 
 NextRequest = Callable[[], tuple[int, bytes, int]]
@@ -162,10 +165,10 @@ class Load(BenchConnection):
         self._is_running = False
         self._idle: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.tally = tally
-        """The tally that currently records this connection's operations."""
+        """The ``Tally`` object in which this connection currently records its results."""
 
     def data_received(self, data: bytes) -> None:
-        """Process the responses and send new requests to refill the window."""
+        """Process the responses, and send new requests to replace the completed ones."""
         super().data_received(data)
         self._fill()
 
@@ -227,9 +230,9 @@ def refusals(kind: int, body: bytes) -> list[str]:
 
 
 def registrations(worker: int, window: int, services: int, ids: int) -> NextRequest:
-    """Return a request source that registers ``ids`` instances in rotation.
+    """Return a function that builds requests to register ``ids`` instances in rotation.
 
-    The version increases on every pass, so each registration changes the catalog.
+    The instance version increases on every pass, so each registration changes the catalog.
     """
     per_frame = min(max(1, window // 4), COMMANDS_PER_FRAME_MAX)
     head = wire.encode([None] * per_frame)[:-per_frame]
@@ -238,7 +241,10 @@ def registrations(worker: int, window: int, services: int, ids: int) -> NextRequ
     turn = itertools.count()
 
     def around_version(service: int, number: int) -> tuple[bytes, bytes]:
-        """Encode a command and return the bytes before and after its version, for reuse."""
+        """Encode a Register command and return the bytes before and after its version field.
+
+        The two halves are cached, so that only the version has to be formatted for each request.
+        """
         name = f"bench-{service}"
         instance = Instance(
             name,
@@ -267,13 +273,13 @@ def registrations(worker: int, window: int, services: int, ids: int) -> NextRequ
 
 
 def resolves(service: str, consistency: wire.Consistency) -> NextRequest:
-    """Return a request source that always resolves the same service."""
+    """Return a function that builds a request to resolve the given service."""
     body = wire.encode(wire.Resolve(service, Query(), consistency))
     return lambda: (wire.RESOLVE, body, 1)
 
 
 def renewals() -> NextRequest:
-    """Return a request source that renews the connection's session."""
+    """Return a function that builds a ping request, which renews the connection's session."""
     return lambda: (wire.PING, b"", 1)
 
 
@@ -298,9 +304,9 @@ async def under_load(
     seconds: float,
     with_sessions: bool,
 ) -> tuple[Tally, float]:
-    """Run one connection for each request source in ``makes``.
+    """Run a benchmark with one connection for each request-building function in ``makes``.
 
-    Return the tally and the measured duration in seconds.
+    Return the results and the measured duration in seconds.
     """
     outside, tally = Tally(), Tally()
     loads = [

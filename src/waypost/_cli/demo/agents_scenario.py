@@ -12,13 +12,16 @@ from waypost._cli.demo.screen import DemoScreen, ms_since
 
 REPLICAS: Final = ("tools-1", "tools-2")
 PATIENCE_S: Final = 15.0
-"""How long to wait for the server list to change. Generous, so that slow machines pass."""
+"""How long to wait for the server list to change.
+
+The timeout is long so that the demo also passes on slow machines.
+"""
 
 
 async def run_agents_scenario(
     screen: DemoScreen, processes: DemoProcesses, native: str, http_address: str
 ) -> None:
-    """Start two MCP server replicas, call them, and check that killed replicas are unlisted.
+    """Start two MCP server replicas, call them, and check that killed replicas leave the list.
 
     Raises:
         DemoFailure: A replica did not start, or the server list did not change in time.

@@ -28,20 +28,29 @@ import waypost
 from waypost._protocol.host_port import join_host_port, split_host_port
 
 LOOK_EVERY_S: Final = 0.005
-"""How often to read a client's in-memory view. Short, because it adds to the measured delay."""
+"""How often to read a client's cached instance list.
+
+The interval is short because it adds to the measured delay.
+"""
 POLL_INTERVAL_S: Final = 0.1
-"""The polling interval for APIs without change notifications. The demo's table quotes it."""
+"""The polling interval for APIs without change notifications.
+
+The table that the demo prints repeats this value.
+"""
 EUREKA_S: Final = 1
 """The Eureka refresh interval. This is the minimum, as py-eureka-client needs whole seconds."""
 CALL_EVERY_S: Final = 0.005
-"""The pause between gRPC calls. Short, because the calls are the only way to observe a change."""
-CALLS: Final = 12
-"""The number of recent gRPC calls that determine which instances are in use.
+"""The pause between gRPC calls.
 
-This covers four round-robin passes over three instances.
+It is short because the demo can detect a routing change only by making calls.
+"""
+CALLS: Final = 12
+"""The number of recent gRPC calls that are used to determine which instances receive traffic.
+
+Twelve calls cover four round-robin passes over three instances.
 """
 PATIENCE_S: Final = 5.0
-"""The request timeout. Generous, so that a busy machine does not cause spurious failures."""
+"""The request timeout. It is long so that a busy machine does not cause spurious failures."""
 WHO: Final = "/demo.Who/Name"
 
 Sees = Iterator[set[str]]
@@ -98,7 +107,7 @@ def consul(address: str, service: str) -> Sees:
 
 
 def eureka(address: str, service: str) -> Sees:
-    """Follow the service with py-eureka-client, which refreshes on every heartbeat."""
+    """Poll the service with py-eureka-client, which refreshes its cache on every heartbeat."""
     library: Any = importlib.import_module("py_eureka_client.eureka_client")
     client = library.EurekaClient(
         eureka_server=f"http://{address}/eureka",
@@ -132,7 +141,7 @@ def nacos(address: str, service: str) -> Sees:
 
 
 def xds(address: str, service: str) -> Sees:
-    """Call ``xds:///SERVICE`` repeatedly with proxyless gRPC and yield the recent responders."""
+    """Call ``xds:///SERVICE`` repeatedly and yield the instances that responded recently."""
     from waypost._cli.xds_bootstrap import bootstrap_of
 
     os.environ["GRPC_XDS_BOOTSTRAP_CONFIG"] = json.dumps(bootstrap_of(address))
@@ -156,7 +165,7 @@ CLIENTS: Final[dict[str, Callable[[str, str], Sees]]] = {
 
 
 def main(name: str, address: str, service: str) -> None:
-    """Run the named client and report changes to its view until standard input closes."""
+    """Run the named client, and report changes to its instance list until standard input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     threading.Thread(target=_end_with_stdin, daemon=True).start()
     report = own_stdout()

@@ -27,15 +27,26 @@ from waypost._protocol.host_port import split_host_port
 
 SERVICE: Final = "orders"
 SEEN_S_MAX: Final = 15.0
-"""How long a client may take to see a change. Far above the slowest polling interval (1 s)."""
+"""How long a client may take to see a change.
+
+This is much longer than the slowest polling interval (1 s).
+"""
 LOOK_S: Final = 0.002
-"""How often to check whether all clients have seen a change. Short, to keep the demo moving."""
+"""How often to check whether all clients have seen a change.
+
+The interval is short so that it does not slow down the demo.
+"""
 CALL_S_MAX: Final = 5.0
-"""The timeout of the demo's own requests. Generous, so that slow machines pass."""
+"""The timeout for the demo's own requests.
+
+It is long so that the demo also passes on slow machines.
+"""
 TTL_S: Final = 5
 """The lease or check TTL of each provider. It allows for several missed one-second heartbeats."""
 LINE_MAX: Final = 100
-"""The length at which dig and curl output is truncated, to keep long JSON off the screen."""
+"""The length at which output lines from dig and curl are truncated, so that long JSON does not fill
+the screen.
+"""
 NEXT: Final = """
 Next steps:
   waypost serve                            Serve all APIs except xDS on their default ports
@@ -131,9 +142,9 @@ class ClientObservations:
         return self._named(self._all[-1][1])
 
     def first(self, wanted: Names, since: float) -> float | None:
-        """Return when the client's view became ``wanted``, or None if its current view differs.
+        """Return the time at which the client's set of providers became equal to ``wanted``.
 
-        The result is never earlier than ``since``.
+        Return None if the sets currently differ. The result is never earlier than ``since``.
         """
         found: float | None = None
         for at, sees in reversed(self._all):
@@ -278,7 +289,10 @@ class _ApisScenario:
             )
 
     async def _until_seen(self, wanted: Names, began: float) -> dict[DemoApi, float | None]:
-        """Return the milliseconds until each client saw exactly ``wanted``, or None on timeout."""
+        """Wait until every client reports exactly the providers in ``wanted``.
+
+        Return each client's delay in milliseconds, or None for a client that timed out.
+        """
         while True:
             took = {
                 api: (at - began) * 1000 if (at := self._first(api, wanted, began)) else None
@@ -319,7 +333,8 @@ class _ApisScenario:
         )
         self._clients[api] = ClientObservations(actor, self._names)
 
-    # Actions. Each returns the ``time.monotonic`` value at which its change was requested.
+    # Each of the following actions returns the ``time.monotonic`` value at which it requested its
+    # change.
 
     async def _add_provider(self, name: str) -> float:
         began = time.monotonic()

@@ -24,13 +24,25 @@ from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
 LEASE_S: Final = 3
-"""The providers' lease. Short, so that a session lost during failover would show in the demo."""
+"""The lease duration of the providers.
+
+It is short so that the demo would detect a session that is lost during failover.
+"""
 WATCHED_S: Final = 2.0
-"""How long to observe a state that should be stable. Long enough for hundreds of calls."""
+"""How long to observe the system to confirm that it is stable.
+
+This is long enough for hundreds of calls.
+"""
 LOOK_S: Final = 0.02
-"""The delay after killing the leader during which its last responses may still arrive."""
+"""How long responses from the killed leader may still be in transit.
+
+Acknowledgments within this time do not count as recovery.
+"""
 LAG_MAX: Final = 5
-"""The lag at which a member counts as caught up. Under load, it is always a few entries behind."""
+"""The number of log entries by which a member may lag and still count as caught up.
+
+Under load, a member is always a few entries behind.
+"""
 GAP_S_MAX: Final = 3.0
 """The longest acceptable pause in writes. It allows for several elections on a slow machine."""
 NEXT: Final = """
@@ -268,7 +280,7 @@ class _ClusterScenario:
         return await until_given(look, "a leader")
 
     async def _replace(self, lost: str, newcomer: str) -> None:
-        """Replace the lost member with the new node, retrying until the new node has caught up."""
+        """Replace the failed member with the new node, retrying until that node is up to date."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):

@@ -16,9 +16,15 @@ from waypost.errors import WaypostError
 
 LEDGER: Final = "ledger"
 RATE: Final = 100
-"""Writes per second. One write every 10 ms sets the resolution of the measured pauses."""
+"""The number of writes per second.
+
+With one write every 10 ms, pauses can be measured to within 10 ms.
+"""
 WRITE_S_MAX: Final = 15.0
-"""The write timeout. Much longer than a failover, so that writes are retried and do not fail."""
+"""The write timeout.
+
+It is much longer than a failover, so that writes are retried instead of failing.
+"""
 
 
 class LedgerWriter:
@@ -48,7 +54,10 @@ class LedgerWriter:
         return bool(self._times) and self._times[-1] > timestamp
 
     def longest_gap_s(self, since: float) -> float:
-        """Return the longest gap between acknowledgments, from the last one before ``since``."""
+        """Return the longest interval between two acknowledgments after ``since``, in seconds.
+
+        The interval that contains ``since`` is included.
+        """
         earlier = [at for at in self._times if at <= since][-1:]
         times = [*earlier, *(at for at in self._times if at > since)]
         return max((b - a for a, b in pairwise(times)), default=0.0)

@@ -23,7 +23,7 @@ from waypost._protocol.host_port import split_host_port
 from waypost.errors import WaypostError
 
 AWAY_S: Final = 10.0
-"""How long a killed node stays down. Long enough to see the outage in the console."""
+"""How long a killed node stays down. This gives the user time to see the outage in the console."""
 SHOP: Final = {
     "web": ((5, 5), ("orders", "search")),
     "orders": ((20, 20, 70), ("billing", "stock")),
@@ -31,7 +31,10 @@ SHOP: Final = {
     "billing": ((30, 30), ()),
     "stock": ((10, 10, 10), ()),
 }
-"""The latency of each instance in milliseconds, and the dependencies, by service name."""
+"""The services of the sample shop.
+
+Each name maps to the latencies of its instances in milliseconds and to the services that it calls.
+"""
 
 
 async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:
@@ -63,8 +66,9 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
             for number, ms in enumerate(speeds, 1):
                 tasks.create_task(_instance(server, service, number, ms))
         page = stack.enter_context(PageServer(0, await asyncio.to_thread(RegistryHttp, server)))
-        # The demo registry is open, so the key is not secret. Requiring the key header still blocks
-        # cross-site requests.
+        # The demo registry requires no authentication, so this key does not need to be secret. It
+        # still blocks cross-site requests, because other websites cannot set the header that
+        # carries it.
         page.key = "open"
         submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         page.actions = {

@@ -14,7 +14,10 @@ from typing import Final
 FIRST: Final = 20_000
 LAST: Final = 32_000
 _RESERVED_MAX: Final = 64
-"""The number of recent reservations to keep. Each one uses a file descriptor."""
+"""The maximum number of port reservations to keep.
+
+It is limited because each reservation uses a file descriptor.
+"""
 _reserved: deque[socket.socket] = deque()
 
 
@@ -23,7 +26,9 @@ def free_ports(count: int) -> list[int]:
     found: set[int] = set()
     for port in Random().sample(range(FIRST, LAST), LAST - FIRST):
         if port // 1000 % 2:
-            continue  # Leave room for the Nacos gRPC port, which is the HTTP port plus 1000.
+            # Use only the even thousands (20xxx, 22xxx, ...). A node also listens on its HTTP port
+            # plus 1000 for Nacos gRPC, and that port must stay free.
+            continue
         try:
             socket.create_server(("127.0.0.1", port)).close()
             _reserve(port)
@@ -36,10 +41,11 @@ def free_ports(count: int) -> list[int]:
 
 
 def _reserve(port: int) -> None:
-    """Reserve a port against other users of this module, even while its listener restarts.
+    """Reserve a port so that other processes that use this module do not pick it.
 
-    The lock is a socket name in Linux's abstract namespace (see unix(7)), so it is released when
-    this process exits. Raise ``OSError`` if the port is already reserved.
+    The reservation also holds while the port's listener restarts. It is a socket name in Linux's
+    abstract namespace (see unix(7)), so it is released when this process exits. Raise ``OSError``
+    if the port is already reserved.
     """
     if sys.platform == "linux":
         _reserved.append(socket.create_server(f"\0waypost-{port}", family=socket.AF_UNIX))

@@ -16,13 +16,22 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 READY_S_MAX: Final = 45.0
-"""The startup timeout. Generous, because many interpreters may start together on a slow machine."""
+"""The startup timeout for a process.
+
+It is long because many Python interpreters may start at the same time on a slow machine.
+"""
 END_S_MAX: Final = 10.0
-"""How long a provider may take to deregister and exit. Generous, so that slow machines pass."""
+"""How long a provider may take to deregister and exit.
+
+The timeout is long so that the demo also passes on slow machines.
+"""
 WAIT_S_MAX: Final = 15.0
-"""The timeout for any awaited condition. Several times the longest expected wait."""
+"""The timeout for waiting on any condition. It is several times the longest expected wait."""
 LAST_LINES: Final = 5
-"""The stderr lines to show per process after a failure. Enough for the end of a traceback."""
+"""The number of stderr lines to show per process after a failure.
+
+This is enough to show the end of a traceback.
+"""
 _T = TypeVar("_T")
 
 
@@ -148,7 +157,7 @@ async def until(is_so: Callable[[], bool], what: str) -> None:
 async def until_given(
     look: Callable[[], Awaitable[_T | None]], what: str, *, every_s: float = 0.02
 ) -> _T:
-    """Poll until ``look`` returns a true value, and return it. Raise ``DemoFailure`` on timeout."""
+    """Poll ``look`` and return its first truthy result. Raise ``DemoFailure`` on timeout."""
     deadline = time.monotonic() + WAIT_S_MAX
     while not (found := await look()):
         if time.monotonic() > deadline:

@@ -26,7 +26,10 @@ from waypost._protocol.host_port import split_host_port
 
 HOST: Final = "127.0.0.1"
 REPORT_EVERY_S: Final = 1.0
-"""How often to update the Consul TTL check. Well below the TTL that the demo uses."""
+"""How often to update the Consul TTL check.
+
+The interval is much shorter than the TTL that the demo uses.
+"""
 SERVER: Final = {
     "name": "com.example/tools",
     "description": "Returns the replica name",

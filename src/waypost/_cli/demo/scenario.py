@@ -20,18 +20,31 @@ from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
 POLICY: Final = "round_robin"
-"""Round robin spreads calls evenly, so an uneven share indicates a real problem."""
-LEASE_S: Final = 3
-"""The providers' lease. Short, because the demo waits for longer than a full lease."""
-NOTICED_S_MAX: Final = 1.0
-"""How long the consumer may take to drop a killed provider.
+"""The demo's load balancing policy.
 
-It is shorter than the lease, so lease expiry alone cannot pass the check.
+Round robin spreads calls evenly, so an uneven distribution indicates a real problem.
+"""
+LEASE_S: Final = 3
+"""The lease duration of the providers.
+
+It is short because one step of the demo has to wait for longer than a full lease.
+"""
+NOTICED_S_MAX: Final = 1.0
+"""How long the consumer may take to stop calling a killed provider.
+
+This is shorter than the lease, so the check passes only if the failure is detected before the lease
+expires.
 """
 WATCHED_S: Final = 2.0
-"""How long to observe a state that should be stable. Long enough for hundreds of calls."""
+"""How long to observe the system to confirm that it is stable.
+
+This is long enough for hundreds of calls.
+"""
 SHARE_MIN: Final = 0.4
-"""The minimum share of calls for each of two providers: one half, less a margin for noise."""
+"""The minimum fraction of calls that each of the two providers must receive.
+
+The expected value is 0.5, and the rest is a margin for noise.
+"""
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry

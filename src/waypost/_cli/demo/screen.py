@@ -15,15 +15,24 @@ from rich.text import Text
 from waypost._cli.demo.traffic import Traffic
 
 SEEN: Final = "●"
-"""The table mark for a provider that a client can see."""
+"""The symbol that marks a provider as visible to a client in the demo's tables."""
 WINDOW_S: Final = 1.0
-"""The period over which rates and shares are computed. The display calls it "the last second"."""
+"""The period over which call rates and traffic shares are computed.
+
+The display refers to it as "the last second".
+"""
 _FRAME_S: Final = 0.1
 """The refresh interval on a terminal. Ten frames per second look smooth and cost little CPU."""
 _LINE_S: Final = 1.0
-"""The interval between traffic lines in a pipe. It equals ``WINDOW_S``, so no call is skipped."""
+"""The interval between traffic summaries when the output is piped.
+
+It equals ``WINDOW_S``, so every call is counted in one summary.
+"""
 _BAR_CELLS: Final = 40
-"""The width of a 100% bar, which fits on an 80-column terminal with its labels."""
+"""The width of a full traffic bar in characters.
+
+The bar and its labels fit on an 80-column terminal.
+"""
 
 
 class DemoScreen:

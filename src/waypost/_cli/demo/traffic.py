@@ -17,11 +17,14 @@ from waypost._protocol.host_port import join_host_port
 from waypost.errors import WaypostError
 
 WORKERS: Final = 4
-"""The number of concurrent callers. Several, so that calls are in flight when a provider dies."""
+"""The number of concurrent callers.
+
+With several callers, some calls are likely to be in flight when a provider is killed.
+"""
 PAUSE_S: Final = 0.01
 """The pause after each call. It limits the load to a few hundred calls per second."""
 CALL_S_MAX: Final = 2.0
-"""The call timeout. Far above the latency of a loopback call, even on a busy machine."""
+"""The call timeout. It is much longer than a loopback call takes, even on a busy machine."""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):

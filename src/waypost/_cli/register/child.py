@@ -27,7 +27,10 @@ DESCENDANTS_S: Final = 30.0
 This matches the default termination grace period of Kubernetes.
 """
 _PROBE_EVERY_S: Final = 0.05
-"""How often to probe the program's port. Short, because it delays the registration."""
+"""How often to check whether the program's port is open.
+
+The interval is short because it adds to the delay before registration.
+"""
 _PROBE_TIMEOUT_S: Final = 0.5
 """The connect timeout of one probe. The port is normally local and responds immediately."""
 
@@ -58,7 +61,7 @@ class Program:
         return 128 - status if status < 0 else status
 
     def send(self, number: int) -> None:
-        """Send a signal to the main process only, which is responsible for its own workers."""
+        """Send a signal to the program's main process, but not to its worker processes."""
         if not self._writer.is_closing():
             self._writer.write(bytes([number]))
 
@@ -67,9 +70,9 @@ class Program:
         loop = asyncio.get_running_loop()
         own_signals = {
             *(signal.SIGKILL, signal.SIGSTOP),  # These cannot be caught.
-            # These concern only the wrapper.
+            # These signals apply only to this wrapper process.
             *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),
-            # These indicate a crash of the wrapper.
+            # These signals indicate that this wrapper process has crashed.
             *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),
             *(signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP),
         }
@@ -107,7 +110,8 @@ class Program:
             return -signal.SIGKILL
         status, are_others_left = map(int, ended.split()[1:])
         if are_others_left and self._stop_signals:
-            # A shell exits without forwarding the signal to its children.
+            # The program may be a shell script that exited without forwarding the stop signal to
+            # its children. Send the signal again so that they receive it.
             self.send(self._stop_signals)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DESCENDANTS_S):
@@ -130,7 +134,8 @@ async def start_program(
     Raises:
         OSError: The program cannot be run.
     """
-    # Adopt the supervisor's children if it is killed. PID 1 in a container does that anyway.
+    # If the supervisor is killed, its children should be reparented to this process so that it can
+    # clean them up. This happens anyway when this process is PID 1 in a container.
     adopt_orphans()
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
     reader, writer = await asyncio.open_connection(sock=supervisor)
@@ -145,7 +150,7 @@ async def start_program(
 
 
 def _ignore_supervisor() -> None:
-    """Remove the SIGCHLD handler, as Python warns if a signal arrives while the loop closes."""
+    """Remove the SIGCHLD handler, because Python warns about signals during loop shutdown."""
     asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 
 

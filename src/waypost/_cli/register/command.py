@@ -34,11 +34,20 @@ from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 WAIT_FOR_PORT_S: Final = 10.0
-"""How long to wait for the program's port before warning. Most servers start faster."""
+"""How long to wait for the program to open its port before printing a warning.
+
+Most servers start in less time.
+"""
 RETRY_S: Final = 1.0
-"""The delay between registration attempts. Short, as the program gets no traffic until then."""
+"""The delay between registration attempts.
+
+It is short because the program receives no traffic until it is registered.
+"""
 PROBE_S: Final = 1.0
-"""The timeout for probing the registry or the port. Short, because the probe delays shutdown."""
+"""The timeout for checking whether the registry or the program's port responds.
+
+It is short because the check delays shutdown.
+"""
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _T = TypeVar("_T")
 
@@ -233,7 +242,8 @@ class _Provider:
     ) -> None:
         """Store the settings.
 
-        ``details`` has the ``Registry.register`` arguments and ``load_from``.
+        ``details`` contains the keyword arguments for ``Registry.register``, plus the ``load_from``
+        option.
         """
         self._load_from: str = details.pop("load_from")
         self._name = name
@@ -347,7 +357,7 @@ class _Provider:
             ),
         )
         if is_permanent and self._program is None:
-            self._registration = None  # Prevent the deregistration on exit.
+            self._registration = None  # Keep the instance registered after exit.
             return exits.OK
         reporting = asyncio.create_task(self._report_load(registry, instance))
         try:
@@ -400,7 +410,11 @@ class _Provider:
             await asyncio.sleep(RETRY_S)
 
     async def _wind_down(self, registry: waypost.Registry, number: int) -> None:
-        """Drain the instance and stop the program. Each further signal skips one wait."""
+        """Drain the instance and stop the program.
+
+        Another stop signal during the drain cuts the drain short. Another one while the program is
+        stopping kills the program.
+        """
         second = asyncio.create_task(self._signals.get())
         if self._registration is not None:
             draining = asyncio.create_task(self._drain(registry, self._registration))

@@ -30,9 +30,10 @@ from typing import Final, NoReturn
 
 START: Final = 0
 END_S_MAX: Final = 5.0
-"""The time between SIGTERM and SIGKILL after the wrapper is gone.
+"""How long the program has between SIGTERM and SIGKILL after the wrapper process has exited.
 
-Short, because the instance is no longer registered and a restarted program needs the port.
+The time is short because the instance is no longer registered, and a restarted program will need
+the port.
 """
 _SET_DEATH_SIGNAL: Final = 1
 _SET_NAME: Final = 15
@@ -62,7 +63,7 @@ def adopt_orphans() -> None:
 
 
 def kill_children() -> None:
-    """Kill all children of this process, including the orphans that it adopts as a result."""
+    """Kill all children of this process, repeating until no orphaned descendants remain."""
     while children := _children():
         for pid in children:
             _send(os.kill, pid, signal.SIGKILL)
@@ -117,9 +118,9 @@ class _Supervisor:
             if self._wrapper in ready:
                 self._receive()
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
-                self._send_to_all(
-                    signal.SIGKILL
-                )  # Repeat on every iteration, because each kill can produce new orphans.
+                # Repeat this on every iteration. Killing a process orphans its children, which the
+                # supervisor then adopts and must kill too.
+                self._send_to_all(signal.SIGKILL)
             is_over = not self._reap() and not (self._has_wrapper and self._program is None)
         if sys.platform != "linux" and self._program is not None:
             _send(os.killpg, self._program.pid, signal.SIGTERM)
@@ -139,7 +140,8 @@ class _Supervisor:
             elif byte == signal.SIGKILL:
                 self._kill_at = 0.0
             elif byte in (signal.SIGTSTP, signal.SIGCONT) and self._program is not None:
-                # Like a terminal, signal the whole job. Servers don't forward these to workers.
+                # Send suspend and resume signals to the whole process group, as a terminal does.
+                # Servers do not forward these signals to their workers.
                 _send(os.killpg, self._program.pid, byte)
             else:
                 self._send(byte)
@@ -203,7 +205,8 @@ class _Supervisor:
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")
             if not self._has_wrapper:
-                # A shell does not forward SIGTERM to its children.
+                # The program may be a shell, which does not forward SIGTERM to its children.
+                # Terminate them directly.
                 self._send_to_all(signal.SIGTERM)
         return are_any_left
 

@@ -114,7 +114,7 @@ async def access_hints(server: Server, data_dir: str) -> str:
 
 
 async def _invites(node: Node) -> list[str]:
-    """Create two invites if this is a single node that others can join, or return an empty list."""
+    """Create two invites for a single-node cluster that can be joined. Otherwise, return []."""
     is_alone = node.engine.status.members == (node.name,)
     if not (is_alone and node.peers is not None and node.fingerprint and node.settings.address):
         return []
@@ -122,6 +122,6 @@ async def _invites(node: Node) -> list[str]:
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]
     try:
         await write_for(node, OperatorPrincipal(node, protocol="terminal"), commands)
-    except WaypostError:  # The disk may be full. That must not prevent startup.
+    except WaypostError:  # Start without invites, for example if the disk is full.
         return []
     return [connection_text(each, [node.settings.address], node.fingerprint) for each in invites]

@@ -49,12 +49,16 @@ from waypost.errors import WaypostError
 
 LOOPBACK: Final = "127.0.0.1"
 STOP_S_MAX: Final = 15.0
-"""The graceful shutdown timeout. It is below the 30 s after which Kubernetes sends SIGKILL."""
+"""The graceful shutdown timeout.
 
-# Registry data is long-lived and has no reference cycles, so full collections free nothing but get
-# slower as the catalog grows. With a million instances, they block the event loop for seconds. The
-# recovered data is therefore frozen, and the young generations are collected in larger batches. The
-# oldest generation, which can hold cycles from closed connections, is collected rarely.
+It is shorter than the 30 s that Kubernetes waits by default before it sends SIGKILL.
+"""
+
+# Garbage collector thresholds. Registry data is long-lived and has no reference cycles, so a full
+# collection frees almost nothing, yet blocks the event loop for seconds with a million instances.
+# The data loaded at startup is therefore excluded with gc.freeze(), and the young generations are
+# collected less often. The oldest generation is still collected occasionally, because closed
+# connections can leave cycles in it.
 _GC_YOUNG: Final = 10_000
 _GC_MIDDLE: Final = 20
 _GC_OLD: Final = 1_000
@@ -210,7 +214,8 @@ def serve(
     70 disk failure or internal error, 71 cannot listen on the address.
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
-    del others["backup_dir"], others["backup_every"]  # _back_up reads these from the context.
+    # The _back_up task reads these two options directly from the click context.
+    del others["backup_dir"], others["backup_every"]
     click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     apis = api_arguments(**others)
@@ -476,7 +481,7 @@ def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
 
 def _die(error: BaseException) -> None:
     """Report a fatal error and exit immediately, because the log can no longer be trusted."""
-    if isinstance(error, WaypostError):  # The message already includes the fix.
+    if isinstance(error, WaypostError):  # Its message already suggests a fix.
         write_now(f"waypost: The node is exiting. {error}")
         os._exit(exits.exit_code_of(error))
     if isinstance(error, OSError):

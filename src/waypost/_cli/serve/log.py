@@ -19,7 +19,10 @@ _STDERR: Final = 2
 _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
 """The log line format. Timestamps are in UTC."""
 _LINE_BYTES_MAX: Final = 4000
-"""The maximum line length. It is below PIPE_BUF, so writing to a ready pipe never blocks."""
+"""The maximum length of a log line.
+
+It is below PIPE_BUF, so a write never blocks once select() reports the pipe as writable.
+"""
 
 
 class OneLine(logging.Formatter):
@@ -60,7 +63,11 @@ def write_now(line: str) -> bool:
 
 
 def log_to_stderr(louder: int) -> None:
-    """Log to stderr at INFO level, adjusted by ``louder`` steps (positive is more verbose)."""
+    """Send log output to stderr.
+
+    The default level is INFO. A positive ``louder`` makes the log more verbose, and a negative
+    value makes it less verbose.
+    """
     handler = Unhindered()
     handler.setFormatter(OneLine())
     logging.getLogger().addHandler(handler)

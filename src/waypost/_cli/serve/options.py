@@ -82,7 +82,7 @@ def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str,
 
 
 def _ttls(text: str) -> dict[str, int]:
-    """Parse TTLs by service name. The default TTL is stored under the empty name."""
+    """Parse ``--dns-ttl`` into TTLs by service name. The key for the default TTL is ""."""
     ttls: dict[str, int] = {}
     for item in filter(None, text.split(",")):
         service, named, seconds = item.rpartition("=")

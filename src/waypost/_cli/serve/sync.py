@@ -1,8 +1,9 @@
-"""Support for ``waypost serve --sync``. The leader runs each sync, and a new leader takes over.
+"""Run the registry synchronization that ``waypost serve --sync`` requests.
 
-Each sync runs in a child process, so that reading a large registry cannot delay heartbeats. The
-child exits when its standard input closes, so it never outlives the node. A brief overlap during
-failover is harmless, because both syncs write the same copies.
+Only the leader runs a sync, and a new leader takes it over after a failover. Each sync runs in a
+child process, so that reading a large registry cannot delay heartbeats. The child exits when its
+standard input closes, so it never outlives the node. A brief overlap during failover is harmless,
+because both processes write the same instances.
 """
 
 import asyncio
@@ -22,7 +23,10 @@ from waypost._server.registry.node import Node
 log = logging.getLogger("waypost.sync")
 
 CHECK_EVERY_S: Final = 0.2
-"""How often to check whether this node should run the sync. Short, for a quick handover."""
+"""How often to check whether this node should run the sync.
+
+The interval is short so that a new leader takes over quickly.
+"""
 RESTART_S: Final = 2.0
 """The delay before restarting a failed sync, which prevents a tight crash loop."""
 SYNC_OPTIONS: Final = tuple(
@@ -54,7 +58,7 @@ def take_syncs(options: dict[str, Any]) -> list[list[str]]:
         [*arguments, url]
         for option, arguments in _ARGUMENTS.items()
         for urls in options.pop(option)
-        # A list in waypost.toml arrives joined by commas.
+        # A list of URLs in waypost.toml is passed here as one comma-separated string.
         for url in re.split(r",(?=\w+://)", urls)
     ]
     for *_, url in syncs:
@@ -66,7 +70,11 @@ def take_syncs(options: dict[str, Any]) -> list[list[str]]:
 
 
 class OwnedSync:
-    """A sync that runs only while this node is the leader, or the lease expirer when using etcd."""
+    """A sync that runs on only one node of the cluster at a time.
+
+    That node is the leader or, with the etcd engine, the node that is responsible for expiring
+    leases.
+    """
 
     def __init__(self, node: Node, native_address: str, arguments: list[str]) -> None:
         from waypost._server.api.http_server.operators import OperatorServer
@@ -114,7 +122,7 @@ class OwnedSync:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env=os.environ | {"WAYPOST": access},
-            start_new_session=True,  # Ctrl-C must reach only the node.
+            start_new_session=True,  # Keep Ctrl-C from reaching the child directly.
         )
         assert child.stdout is not None
         try:
