@@ -48,7 +48,8 @@ class PastChanges(msgspec.Struct, frozen=True):
 
 class _WireChange(PastChange, frozen=True):
     protocol: str = msgspec.field(name="door")
-    """Encoded as "door", the name that version 1 of the native protocol uses for this field."""
+    """This field is encoded under its legacy name, which version 1 of the native protocol requires.
+    """
 
 
 class _WireChanges(msgspec.Struct, frozen=True):
