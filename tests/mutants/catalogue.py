@@ -233,8 +233,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "25",
         "a-leader-without-a-majority-stays",
         _C + "leader",
-        "if now - self.last_contact > state.election_timeout.limit * 3 // 2:  # CheckQuorum",
-        "if now < 0:  # CheckQuorum",
+        "if now - self.last_contact > state.election_timeout.limit * 3 // 2:",
+        "if now < 0:",
     ),
     Mutant(
         "27",
@@ -297,8 +297,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "29",
         "paxos-waits-for-a-candidate-that-it-cannot-help",
         _C + "paxos",
-        "if not promise.withheld:  #",
-        "if True:  #",
+        "if not promise.withheld:",
+        "if True:",
         ("scripts",),
     ),
     Mutant(

@@ -64,11 +64,15 @@ class Environment(Protocol):
         ...
 
     def moved(self, status: MemberStatus) -> None:
-        """Handle a role, leader, epoch or release change before ``Driver.status`` is updated."""
+        """Handle a change in the member's status, such as a new role, leader or epoch.
+
+        This is called before ``Driver.status`` is updated, so the previous status is still
+        available.
+        """
         ...
 
     def changed(self, status: MemberStatus) -> None:
-        """Handle a status change after the results of the same step have been delivered."""
+        """Handle a status change. Unlike ``moved``, this is called at the end of the step."""
         ...
 
     def not_committed(self, done: Done) -> None:
@@ -84,11 +88,11 @@ class Environment(Protocol):
         ...
 
     def not_applied(self, error: Exception) -> None:
-        """Handle a fatal state machine error at the entry after ``Driver.applied``."""
+        """Handle a fatal error that the state machine raised while applying the next entry."""
         ...
 
     def retired(self) -> None:
-        """Handle the retirement of this node, which is no longer a member or needed by any peer."""
+        """Handle this node's removal from the cluster. No peer needs its data any longer."""
         ...
 
     def settled(self) -> None:
@@ -119,7 +123,7 @@ class Driver:
         self.applied_bytes = 0
         """The number of log bytes applied since this counter was last reset."""
         self.status = member.status
-        """The status of the member when its role, leader, epoch or release last changed."""
+        """The most recent status that the member reported. Its log indexes may be out of date."""
         self.is_over = False
         """True once the driver has stopped executing steps."""
         self._environment = environment
@@ -127,9 +131,8 @@ class Driver:
         self._pump = pump
         self._now: Ns = 0
         self._is_running = False
-        self._request_ids: dict[
-            Index, RequestId
-        ] = {}  # Request ids of committed local batches, by index.
+        # The request id of each committed batch that this node proposed, by log index.
+        self._request_ids: dict[Index, RequestId] = {}
         self._loading: SnapshotMeta | None = None
         self._backlog: deque[Step] = deque()
 
@@ -231,7 +234,7 @@ class Driver:
     def loaded(self, now: Ns, revision: Index) -> None:
         """Finish loading a snapshot and apply the queued steps. The caller must then call ``run``.
 
-        ``revision`` is the index of the last entry that changed the snapshot's state.
+        ``revision`` is the index of the last entry that modified the state stored in the snapshot.
         """
         snap, self._loading = self._loading, None
         assert snap is not None, "No snapshot is being loaded."

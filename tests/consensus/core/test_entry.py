@@ -108,7 +108,7 @@ def test_equal_header_checksums_mean_equal_logs_up_to_there() -> None:
 
 
 def test_a_nodes_own_notes_are_no_log_entries() -> None:
-    with pytest.raises(CorruptData, match="is not a log entry"):
+    with pytest.raises(CorruptData, match="has an unsupported kind or flags"):
         parse(pack(LOCAL_KINDS, 1, NO_BALLOT))
 
 

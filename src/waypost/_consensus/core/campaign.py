@@ -16,7 +16,9 @@ class Campaign:
     def __init__(self, ballot: Ballot, commit: Index, *, is_pre: bool) -> None:
         self.ballot = ballot
         self.commit = commit
-        """The candidate's commit index when the election started. Voters send the entries after it.
+        """The candidate's commit index when the election started.
+
+        In Paxos, voters attach their entries after this index to their promises.
         """
         self.is_pre = is_pre
         self.promises: dict[Nid, Promise] = {}

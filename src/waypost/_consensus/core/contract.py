@@ -104,7 +104,10 @@ Message = CoreMessage
 """A message between cores. The driver delivers it without inspecting it."""
 
 Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"]
-"""The role of a node. A core is never a learner, because non-voting nodes run without a core."""
+"""The role of a node. ``pre`` means that the node is running a pre-vote.
+
+A core never reports ``learner``, because non-voting nodes do not run a core.
+"""
 Outcome = Literal["committed", "refused", "lost", "unknown"]
 
 
@@ -116,14 +119,18 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
     commit: Index = 0
     """A lower bound on the commit index."""
     suspect: bool = False
-    """True if the disk may have lost promises. The node does not vote until it has caught up."""
+    """True if the disk may have lost votes or acknowledged entries.
+
+    The node does not vote again until it has caught up with the leader.
+    """
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
     """Snapshot metadata, copied from the last log entry that the snapshot covers.
 
-    A log that continues from the snapshot needs ``kind`` to detect that it is sealed, and ``chain``
-    as the ``prev`` of its next entry.
+    A log that continues from the snapshot uses ``kind`` to detect whether that entry ended the
+    epoch. It stores ``chain``, the entry's header checksum, in the ``prev`` field of its next
+    entry.
     """
 
     index: Index
@@ -197,10 +204,10 @@ class Status(msgspec.Struct, frozen=True, gc=False):
     """The index of the committed Seal entry that ended this epoch, or 0 if the epoch is still open.
     """
     fresh: Ns = FOREVER
-    """The local state includes everything that was committed at this time (on the ``now`` clock).
+    """The time as of which the local state is known to be up to date, on the ``now`` clock.
 
-    For a leader, this is the send time of the newest round confirmed by a quorum, or 0 if no round
-    has been confirmed yet.
+    For a leader, this is the send time of the newest heartbeat that a quorum has acknowledged, or 0
+    if there is no such heartbeat yet.
     """
     matches: tuple[tuple[Nid, Index], ...] = ()
     """The highest index known to be durable on each other member. Only a leader sets this field."""
@@ -241,9 +248,12 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
     restore: SnapshotMeta | None = None
-    """A staged snapshot that must replace the state machine before any more entries are applied."""
+    """A received snapshot that the driver must load before it applies any more entries."""
     status: Status | None = None
-    """The new status if the role, ballot, leader or Seal changed. Index changes are not reported.
+    """The new status, or None if it is unchanged.
+
+    A status is reported when the role, ballot or leader changes, or when the epoch ends. It is not
+    reported when only the log indexes advance.
     """
 
 
@@ -297,7 +307,10 @@ class Core(Protocol):
         ...
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
+        """Return the entries from ``first`` to ``last``, inclusive.
+
+        The range must not include entries that have been removed by compaction.
+        """
         ...
 
     def snap(self, index: Index) -> SnapshotMeta:
@@ -317,7 +330,7 @@ class Core(Protocol):
         ...
 
     def set_disk_space(self, ok: bool) -> None:
-        """Report whether the disk has free space. A full disk only blocks proposals."""
+        """Report whether the disk has free space. While it is full, new proposals are rejected."""
         ...
 
     def ready(self) -> Ready | None:

@@ -15,13 +15,20 @@ from typing import Final
 from waypost._consensus.core.entry import Ns
 
 PAUSE_FACTOR: Final = 3
-"""The timeout as a multiple of the longest recent pause. The margin tolerates longer pauses."""
-LONGEST: Final = 5
-"""The maximum timeout, as a multiple of T. It bounds the failover time after a real failure."""
-SAMPLES_MAX: Final = 64
-"""The length of a measurement window, as a multiple of T.
+"""The election timeout as a multiple of the longest recent pause.
 
-A pause counts for at least one window, so the timeout stays raised between occasional pauses.
+The factor leaves a safety margin, so that a somewhat longer pause does not trigger an election.
+"""
+LONGEST: Final = 5
+"""The maximum timeout, as a multiple of the configured timeout.
+
+The cap limits how long failover takes when the leader has really failed.
+"""
+SAMPLES_MAX: Final = 64
+"""The length of the window in which pauses are measured, as a multiple of the configured timeout.
+
+A pause is remembered for at least one window, so the timeout stays raised between occasional
+pauses.
 """
 
 
@@ -41,7 +48,7 @@ class ElectionTimeout:
     def note_pause(self, silence: Ns, now: Ns) -> None:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""
         if silence > LONGEST * self._election:
-            return  # Outages are not representative of normal pauses.
+            return  # A gap this long is an outage, so it must not raise the timeout.
         if now >= self._until:
             self._before, self._worst = self._worst, 0
             self._until = now + SAMPLES_MAX * self._election

@@ -46,9 +46,13 @@ KIND_SEAL = 1
 KIND_NOOP = 2
 """An empty entry. A new leader appends one in order to commit the entries of earlier terms."""
 LOCAL_KINDS = 0x80
-"""Kinds from this value upward are local write-ahead log records, which are never replicated."""
+"""The lowest frame kind that is reserved for local write-ahead log records.
+
+Unlike log entries, these records are never sent to other nodes.
+"""
 
 HEADER_BYTES = 48
+"""The size of a frame header, which is fixed by the layout in the module docstring."""
 PAYLOAD_BYTES_MAX = 64 << 20
 """The maximum payload size. It bounds the memory that a single frame can require."""
 
@@ -58,7 +62,7 @@ _PADS = tuple(bytes(n) for n in range(8))
 
 
 class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """Identifies the leadership that created an entry. Ballots sort by epoch, round and node.
+    """The identifier of a leader's term of office. Ballots sort by epoch, round and node.
 
     In Raft, ``round`` and ``node`` are the term and its leader. In Multi-Paxos, they are the ballot
     number and the proposer.
@@ -135,7 +139,7 @@ def encode(index: Index, ballot: Ballot, kind: int, payload: bytes, prev: int) -
 def pack(
     kind: int, index: Index, ballot: Ballot, payload: bytes = b"", *, prev: int = 0, flags: int = 0
 ) -> bytes:
-    """Build a frame of any kind."""
+    """Encode a log entry or a local record as a frame, with header, checksums and padding."""
     length = len(payload)
     pad = _PADS[-length & 7]
     tail = _TAIL.pack(
@@ -179,8 +183,8 @@ def parse(frame: bytes) -> Entry:
         )
     if header.kind >= LOCAL_KINDS or header.flags:
         raise CorruptData(
-            f"Entry {header.index} has kind {header.kind} and flags {header.flags}, so it is not "
-            "a log entry. Upgrade this node if a newer version wrote it."
+            f"Entry {header.index} has an unsupported kind or flags (kind={header.kind}, "
+            f"flags={header.flags}). Upgrade this node if a newer version wrote the entry."
         )
     end = HEADER_BYTES + header.length
     if len(frame) != header.frame_bytes or any(frame[end:]):

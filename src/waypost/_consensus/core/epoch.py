@@ -33,7 +33,7 @@ class Proposed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The consensus engine: ``local``, ``raft``, ``paxos`` or ``etcd``."""
     members: dict[Nid, Peer]
     first_leader: Nid
-    """The node that leads the epoch's first ballot without an election, or 0 to hold an election.
+    """The node that starts as leader without an election, or 0 if the members must elect a leader.
     """
     settings: dict[str, str] = {}
     """Engine-specific settings, such as the etcd endpoints and key prefix."""
@@ -43,16 +43,20 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A section of the log with a fixed membership and consensus engine."""
 
     lineage: int
-    """A random id for the cluster's history. It is regenerated when an epoch is forced."""
+    """A random id for the cluster's history.
+
+    A new id is generated when an operator forces a new epoch after a loss of quorum.
+    """
     number: int
     engine: str
     members: dict[Nid, Peer]
     """The voting nodes (at least one). All other nodes replicate the log as learners."""
     first: Index
-    """The index of the epoch's first entry, which directly follows the previous epoch's Seal."""
+    """The index of the epoch's first entry. The entry before it ended the previous epoch."""
     first_leader: Nid = 0
     seal_ballot: Ballot = NO_BALLOT
-    """The ballot of the previous epoch's Seal, or ``NO_BALLOT`` if there is no previous epoch."""
+    """The ballot of the previous epoch's last entry, or ``NO_BALLOT`` for the first epoch.
+    """
     sources: dict[Nid, Peer] = {}
     """The members of the previous epoch, from which new members fetch the log."""
     settings: dict[str, str] = {}
@@ -70,27 +74,30 @@ _epoch_decoder = msgspec.msgpack.Decoder(Epoch)
 
 
 def encode_proposed(proposed: Proposed) -> bytes:
-    """Encode the payload of a Seal."""
+    """Encode the description of the next epoch as the payload of a Seal entry."""
     return _encoder.encode(proposed)
 
 
 def decode_proposed(payload: bytes | memoryview) -> Proposed:
-    """Decode the payload of a Seal."""
+    """Decode the description of the next epoch from the payload of a Seal entry."""
     return _proposed_decoder.decode(payload)
 
 
 def encode_epoch(epoch: Epoch) -> bytes:
-    """Encode an epoch."""
+    """Encode an epoch as MessagePack."""
     return _encoder.encode(epoch)
 
 
 def decode_epoch(payload: bytes | memoryview) -> Epoch:
-    """Decode an epoch."""
+    """Decode an epoch from MessagePack."""
     return _epoch_decoder.decode(payload)
 
 
 def after(epoch: Epoch, seal: Index, ballot: Ballot, proposed: Proposed) -> Epoch:
-    """Return the epoch that starts once ``proposed`` is committed at index ``seal``."""
+    """Return the epoch that starts after the Seal entry at index ``seal`` is committed.
+
+    ``ballot`` is the ballot of that entry, and ``proposed`` is its decoded payload.
+    """
     assert proposed.number == epoch.number + 1, "A Seal must describe the next epoch."
     return Epoch(
         epoch.lineage,

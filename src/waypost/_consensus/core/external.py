@@ -47,7 +47,8 @@ from waypost.errors import CorruptData, Invalid, WaypostError
 TAKEN_WITHIN: Ns = 3_000_000_000
 """How long a request may wait to be submitted to the external log.
 
-After that it is rejected, so that callers get a definite failure instead of waiting out an outage.
+A request that waits longer is rejected, so that its caller gets a definite failure instead of
+blocking for the duration of an outage.
 """
 
 
@@ -76,7 +77,7 @@ class ExternalCore:
         self._me = me
         self._first = epoch.first
         self._opening = 0
-        """The request number of the pending empty batch that opens the epoch, or 0."""
+        """The number of the pending request that appends the epoch's first, empty entry, or 0."""
         self._others = tuple(sorted(nid for nid in epoch.members if nid != me))
         self._ballot = Ballot(epoch.number, 1, 0)
         self._settings = settings
@@ -86,7 +87,8 @@ class ExternalCore:
         self._snap = boot.snap
         self._cut: Index | None = None
         if log.faulty:
-            # Damaged entries can be fetched again from the external log or its snapshot.
+            # Truncate the log at the first damaged entry. The removed entries can be fetched again
+            # from the external log.
             self._cut = log.first_fault
             log.truncate(self._cut)
         self._durable = log.last
@@ -123,7 +125,10 @@ class ExternalCore:
         return self._log.chain
 
     def holds(self, index: Index, kind: int, payload: bytes) -> bool:
-        """Return True if the entry at ``index`` has this kind and payload, or is not in memory."""
+        """Return True if the entry at ``index`` has this kind and payload.
+
+        The result is also True if the entry is not in memory, because it cannot be compared then.
+        """
         if not self._log.base < index <= self._log.last:
             return True
         entry = self._log.at(index)
@@ -132,14 +137,19 @@ class ExternalCore:
     def take_requests(self) -> list[ExternalRequest]:
         """Remove and return the requests to submit to the external log, oldest first."""
         if self._opening and self._log.last >= self._first:
-            # Another member has already opened the epoch.
+            # Another member has already appended the epoch's first entry, so cancel this node's
+            # request to append it.
             self._outbox = [request for request in self._outbox if request.number != self._opening]
             self._settle(self._opening, "refused")
         requests, self._outbox = self._outbox, []
         return requests
 
     def entry(self, now: Ns, index: Index, kind: int, payload: bytes, number: int = 0) -> None:
-        """Append a committed entry. ``number`` identifies the local request for it, or is 0."""
+        """Append an entry that the external log has committed.
+
+        ``number`` is the number of the request that proposed the entry, or 0 if the entry came from
+        another node.
+        """
         self._see(now)
         log = self._log
         if index != log.last + 1 or log.seal:
@@ -166,12 +176,16 @@ class ExternalCore:
         self._settle(number, what, why=why)
 
     def confirmed(self, now: Ns, number: int) -> None:
-        """Report that the log has every entry committed before read ``number`` started."""
+        """Complete read request ``number``.
+
+        The caller guarantees that the local log has every entry that was committed before the read
+        started.
+        """
         self._see(now)
         self._settle(number, "committed", self._log.last)
 
     def fresh_at(self, timestamp: Ns) -> None:
-        """Record that the local log contains every entry that was committed at ``moment``."""
+        """Record that the local log has every entry committed before ``timestamp``."""
         self._fresh = max(self._fresh, timestamp)
 
     def _settle(
@@ -220,11 +234,13 @@ class ExternalCore:
         self._see(now)
         if now >= self._beat:
             self._beat = now + self._settings.election // 2
-            # This ack is unsolicited. It uses round 0, which never confirms a leader.
+            # This ack only reports this node's progress and does not respond to a heartbeat, so its
+            # round number is 0.
             ack = Ack(self._ballot, True, self._durable, self._log.last, 0, sent=now)
             self._send += [(nid, ack) for nid in self._others]
             if self._log.last < self._first and not self._opening:
-                self._status_is_due = True  # Trigger another attempt to open the epoch.
+                # Reporting the status makes this node propose the epoch's first entry again.
+                self._status_is_due = True
         while self._outbox and self._pending[self._outbox[0].number].until <= now:
             self._settle(self._outbox.pop(0).number, "refused")
 
@@ -264,9 +280,9 @@ class ExternalCore:
             return
         is_opening = kind == KIND_BATCH and not payload
         if is_opening and (self._opening or self._log.last >= self._first):
-            self._done.append(
-                Done(request_id, "refused", 0, self._me)
-            )  # The epoch is opened only once.
+            # An empty batch only serves as the epoch's first entry. Reject it, because that entry
+            # is already pending or committed.
+            self._done.append(Done(request_id, "refused", 0, self._me))
             return
         self._last_number += 1
         if is_opening:
@@ -287,7 +303,7 @@ class ExternalCore:
         )
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
-        """Only advance the clock, because there is no leader to replace."""
+        """Ignore the exit of a peer, because this core has no leader that could need replacing."""
         self._see(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
@@ -298,14 +314,17 @@ class ExternalCore:
             self._durable = max(self._durable, self._writing.pop(0)[1])
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Only advance the clock, because this core does not track the applied index."""
+        """Check that ``index`` is in the log. This core does not store the applied index."""
         self._see(now)
         assert index <= self._log.last, (
             f"Applied index {index} is beyond the last entry {self._log.last}."
         )
 
     def entries(self, first: Index, last: Index) -> list[Entry]:
-        """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
+        """Return the entries from ``first`` to ``last``, inclusive.
+
+        The range must not include entries that have been removed by compaction.
+        """
         return self._log.between(first, last)
 
     def snap(self, index: Index) -> SnapshotMeta:
@@ -316,13 +335,13 @@ class ExternalCore:
         return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Drop the log up to ``snap`` from memory, and note the snapshot in the next write."""
+        """Drop the entries that ``snap`` covers, and record the snapshot in the next write."""
         if snap.index > self._snap.index:
             self._log.drop(snap.index)
             self._snap = self._unwritten_snap = snap
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:  # noqa: ARG002
-        """Restart the log after ``snap`` if the local copy ends before the snapshot."""
+        """Replace the local log with ``snap`` if the snapshot is ahead of the log."""
         self._see(now)
         log = self._log
         if snap.index <= log.last:
@@ -335,7 +354,11 @@ class ExternalCore:
         self._handed = snap.index
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:  # noqa: ARG002
-        """Ignore the result, because the transfer was requested by an earlier epoch's core."""
+        """Ignore the result of a snapshot transfer.
+
+        This core never sends snapshots, so the core of an earlier epoch must have started the
+        transfer.
+        """
         self._see(now)
 
     def set_disk_space(self, ok: bool) -> None:

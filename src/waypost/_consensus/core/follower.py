@@ -40,14 +40,16 @@ class Follower:
         self.ballot = ballot
         self.leader = leader
         self.last_contact: Ns = state.now
-        """When the leader's last append arrived."""
+        """The time at which the last ``Append`` message from the leader arrived."""
         self.leader_is_connected = True
         self.is_synchronised = False
-        """True if acks may report a match index.
+        """True if this follower may acknowledge entries.
 
-        Raft always sets this. For Paxos, see ``PaxosCore``.
+        In Raft, this is true as soon as the follower has a leader. In Paxos, the follower must
+        first have all entries that the leader had when it was elected.
         """
-        # A leader has every committed entry, so the logs match up to the commit index.
+        # A leader always has every committed entry, so its log is known to match the local log up
+        # to the local commit index.
         self.verified: Index = state.commit
         self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))
         self._round = 0
@@ -58,7 +60,7 @@ class Follower:
         self._hint: Index | None = None
 
     def on_append(self, message: Append) -> None:
-        """Process the heartbeat fields of an append. The caller handles the entries."""
+        """Process the heartbeat fields of an ``Append`` message. The caller handles its entries."""
         state = self._state
         state.election_timeout.note_pause(state.now - self.last_contact, state.now)
         self.last_contact = state.now
@@ -81,7 +83,10 @@ class Follower:
         self.verified = max(self.verified, end)
 
     def reject(self, prev: Index, ballot: Ballot) -> None:
-        """Reject an append whose previous entry is missing, so that the leader retries earlier."""
+        """Reject an ``Append`` message because the local log lacks the entry that precedes it.
+
+        The rejection includes a hint, so that the leader can retry from an earlier index.
+        """
         state = self._state
         self._hint = max(state.log.hint(prev, ballot), min(state.commit, prev))
         self._is_probed = self._is_ack_due = self._is_ack_urgent = True
@@ -97,7 +102,10 @@ class Follower:
             self._is_ack_due = self._is_ack_urgent = True
 
     def read(self, request_id: RequestId) -> None:
-        """Queue a read for the leader to confirm. Fail it if there is no leader or no capacity."""
+        """Queue a read for the leader to confirm.
+
+        The read fails immediately if no leader is known or too many reads are pending.
+        """
         state = self._state
         if self.leader and len(self.pending_reads) < state.settings.reads_max:
             self.pending_reads.read(request_id)
@@ -123,8 +131,8 @@ class Follower:
         if not self.leader:
             return
         state = self._state
-        # An ack implies a promise (and, in Paxos, an accepted ballot), so the hard state must be
-        # durable first.
+        # The leader treats an ack as a promise not to follow an older leader. Send it only once the
+        # hard state is on disk, so that the promise survives a crash.
         if (
             self._is_ack_due
             and state.journal.hard_state_is_durable
@@ -138,7 +146,8 @@ class Follower:
     def _ack(self) -> Ack:
         state = self._state
         hint, self._hint = self._hint, None
-        # A node whose disk may have lost a promise must not count toward a quorum.
+        # A node whose disk may have lost data must not count toward a quorum, so it reports zero
+        # for its match index and heartbeat round.
         is_voter = not state.journal.suspect
         self._acked = match = self.match if is_voter else 0
         return Ack(

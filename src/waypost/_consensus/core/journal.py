@@ -18,14 +18,14 @@ from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
 _COMMITS_PER_NOTE = 1024
-"""How many entries the commit index on disk may lag behind.
+"""The number of entries by which the commit index on disk may lag behind the actual value.
 
-Storing it only speeds up a restart, so it is written rarely.
+The stored commit index only speeds up a restart, so it does not need to be written often.
 """
 
 
 class Journal:
-    """Tracks one member's pending and durable writes."""
+    """Tracks which changes to a member's log and hard state are pending, in flight or durable."""
 
     __slots__ = (
         "_hard_state_is_due",
@@ -62,7 +62,7 @@ class Journal:
         self._noted_commit = hard.commit
         self._truncate: Index | None = None
         self._snap: SnapshotMeta | None = None
-        self._is_restarted = False  # True if the log restarts after _snap.
+        self._is_restarted = False  # True if _snap replaces the whole log.
         self._hard_state_is_due = False
         self._pending: deque[tuple[Seq, Index, Ns]] = (
             deque()
@@ -96,7 +96,10 @@ class Journal:
             self.note_hard_state()
 
     def accept(self, ballot: Ballot) -> None:
-        """Record that the current log is synchronized in ``ballot``."""
+        """Record that the local log matches the log of the leader of ``ballot``.
+
+        Only Paxos uses this.
+        """
         assert self.accepted < ballot <= self.promised, f"{self.accepted}, {self.promised}"
         self.accepted = ballot
         self.note_hard_state()
@@ -124,7 +127,11 @@ class Journal:
         self.doubt(index)
 
     def doubt(self, index: Index) -> None:
-        """Stop counting entries from ``index`` onward as durable until the next write completes."""
+        """Stop counting the entries from ``index`` onward as durable.
+
+        Writes that are already in flight do not make these entries durable again. Only a later
+        write does.
+        """
         self.durable = min(self.durable, index - 1)
         self._pending = deque((seq, min(last, index - 1), at) for seq, last, at in self._pending)
 
@@ -134,7 +141,7 @@ class Journal:
         self._snap = snap
 
     def restart(self, snap: SnapshotMeta, after: Index) -> None:
-        """Restart the log after ``snap``, discarding the old entries beyond index ``after``."""
+        """Replace the log with ``snap``, and truncate the on-disk log after index ``after``."""
         self.rewrite(after + 1)
         self._written = snap.index
         self._snap = snap
@@ -161,8 +168,8 @@ class Journal:
             return None
         self.seq = seq = self.seq + 1
         log = self._log
-        # Within a write, entries take effect before the snapshot. Entries that follow a log restart
-        # therefore need a separate write.
+        # A write applies its entries before its snapshot. If the snapshot replaces the log, the
+        # entries that follow the snapshot must therefore wait for the next write.
         last = self._written if self._is_restarted else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
         hard = None

@@ -18,15 +18,15 @@ from waypost._consensus.core.quorum import reached
 from waypost._consensus.core.reads import ReadRounds
 
 _PROBE_BYTES_MAX = 16 << 10
-"""The maximum size of the entries in a probe.
+"""The maximum size of the entries in a probe (an append that tests where two logs match).
 
-Probes usually succeed, so including entries saves a round trip, and the small limit wastes little
-if the probe fails.
+Probes usually succeed, so including entries saves a round trip. The limit is small so that a
+rejected probe wastes little bandwidth.
 """
 _SNAPSHOT_TIMEOUT = 4
-"""How many election timeouts to wait for a peer to acknowledge a delivered snapshot.
+"""How many election timeouts to wait for a peer to acknowledge a snapshot after the transfer.
 
-The peer needs time to install it, and resending is expensive.
+The wait is long because the peer needs time to install the snapshot, and resending it is expensive.
 """
 
 
@@ -70,7 +70,7 @@ class Leader:
         self._handed_over = False
         self._was_connected = True  # The value of is_connected at the last flush.
         self.retry_space: Ns = 0
-        """The earliest time to retry a leadership transfer caused by a full disk."""
+        """The earliest time at which to try again to transfer leadership while the disk is full."""
         self._begin_round()
 
     # Peer progress
@@ -97,7 +97,8 @@ class Leader:
         """The highest index that is durable on a quorum, or 0 if it is below ``counts_from``."""
         state = self._state
         matches = [peer.match for peer in self._peers.values()]
-        # The leader's own log counts only once its accepted ballot is durable.
+        # The leader counts itself toward the quorum only once its hard state is on disk. Until
+        # then, a crash could erase the record that it accepted these entries.
         matches.append(state.durable if state.journal.hard_state_is_durable else 0)
         index = reached(matches, state.quorum)
         return index if index >= self._counts_from else 0
@@ -121,24 +122,28 @@ class Leader:
             peer.matched(ack.match, ack.held)
             return peer.match > match
         peer.match = max(peer.match, ack.match)
-        # "The leader can decrement nextIndex to bypass all of the conflicting entries in that
-        # term" (Raft, section 5.3); it always goes back by one at least.
+        # The peer rejected the append. Use its hint to skip all conflicting entries in one step
+        # (Raft, section 5.3), and always move back by at least one entry.
         meeting = self._state.log.hint(ack.hint, ack.hint_ballot)
         refused = peer.next
         peer.probe(min(refused - 1, meeting + 1))
-        # A peer that rejects entries it has already acknowledged is repairing its disk, so pause
-        # until the next heartbeat.
+        # If the next index did not decrease, the peer has rejected entries that it acknowledged
+        # earlier, which means that it is repairing its disk. Wait for the next heartbeat instead of
+        # retrying in a tight loop.
         peer.is_paused = peer.next >= refused
         return peer.match > match
 
     def forget(self, src: Nid, hello: LogHello) -> None:
-        """Reset the progress of a peer that may have lost data, and send it the index to reach."""
+        """Reset the progress of a peer that may have lost data, and reply with the last log index.
+
+        The peer must catch up to that index before it votes again.
+        """
         self._peers[src].forget()
         last = self._state.log.last
         self._state.send(src, LogHelloAck(self.ballot, hello.nonce, leads=True, last=last))
 
     def resend_from(self, src: Nid, index: Index) -> None:
-        """Resend entries from ``index`` onward to a peer that has lost that entry."""
+        """Resend the entries from ``index`` onward to a peer whose copy of the log is damaged."""
         peer = self._peers[src]
         index = min(index, self._state.log.last + 1)
         peer.match = min(peer.match, index - 1)
@@ -159,9 +164,10 @@ class Leader:
             if peer.snapshot and 0 < peer.resume <= now:
                 peer.probe(peer.next)
         self._begin_round()
-        if now - self.last_contact > state.election_timeout.limit * 3 // 2:  # CheckQuorum
+        # Step down if no quorum has responded for 1.5 election timeouts (CheckQuorum in Raft).
+        if now - self.last_contact > state.election_timeout.limit * 3 // 2:
             return False
-        self._handed_over = False  # Resend the Handoff in case it was lost.
+        self._handed_over = False  # Resend any Handoff message, in case it was lost.
         if now >= self.target_until:
             self.target = 0
         # A leader with a stalled disk must be replaced even if its heartbeats still arrive
@@ -177,7 +183,10 @@ class Leader:
         return True
 
     def resume(self) -> None:
-        """After a process pause, allow half an election timeout for a quorum to respond again."""
+        """Extend the deadline for reaching a quorum after this process was paused.
+
+        The peers get half an election timeout to respond before the leader steps down.
+        """
         state = self._state
         grace = state.now - state.settings.election
         for peer in self._peers.values():
@@ -277,7 +286,8 @@ class Leader:
         state = self._state
         settings = state.settings
         if peer.next <= state.log.base:
-            # The entries that the peer needs have been compacted, so send a snapshot.
+            # The entries that the peer needs have been removed by compaction, so send a snapshot
+            # instead.
             peer.await_snapshot(state.snap.index)
             state.send_snapshot.append((peer.nid, state.snap.index))
             return

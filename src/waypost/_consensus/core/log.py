@@ -21,7 +21,7 @@ _ballot_of = attrgetter("ballot")
 
 
 class Log:
-    """One member's log. Only a Seal entry from ``epoch`` ends it."""
+    """One member's in-memory log for the epoch with number ``epoch``."""
 
     __slots__ = (
         "_chain",
@@ -41,7 +41,7 @@ class Log:
         self._entries: list[Entry] = []
         self.faulty: list[Index] = []
         self.seal: Index = 0
-        """The index of this epoch's Seal entry, committed or not, or 0 if there is none."""
+        """The index of the Seal entry that ends this epoch, or 0. The entry may be uncommitted."""
         self.base: Index
         """The index before the first entry in memory."""
         self.base_ballot: Ballot
@@ -53,7 +53,7 @@ class Log:
 
     @property
     def chain(self) -> int:
-        """The ``prev`` that the next entry must have."""
+        """The header checksum of the last entry, which the next entry must store as ``prev``."""
         return self._entries[-1].chain if self._entries else self._chain
 
     @property
@@ -94,7 +94,10 @@ class Log:
         return self.base <= index <= self.last and self.ballot_at(index) == ballot
 
     def frames(self, first: Index, bytes_max: int) -> tuple[tuple[bytes, ...], int]:
-        """Return frames from ``first`` up to ``bytes_max`` (at least one), and their total size."""
+        """Return consecutive frames starting at index ``first``, and their total size.
+
+        The size is limited to ``bytes_max``, except that the first frame is always included.
+        """
         entries = self._entries
         start = first - self.base - 1
         frames = [entries[start].frame]
@@ -116,7 +119,7 @@ class Log:
             self._look_for_seal((entry,))
 
     def put(self, entries: Sequence[Entry]) -> None:
-        """Append entries from another log, first truncating this log where they start."""
+        """Append entries from another member, truncating the log first if they overlap it."""
         first = entries[0].index
         before = first - self.base - 2
         known = self._entries[before] if before >= 0 else None
@@ -163,7 +166,7 @@ class Log:
         del self.faulty[: bisect_right(self.faulty, snap.index)]
 
     def restart(self, snap: SnapshotMeta) -> None:
-        """Discard all entries and restart the log after ``snap``."""
+        """Discard all entries, so that the log continues directly after ``snap``."""
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         self.last = snap.index
         self._entries.clear()
@@ -181,10 +184,11 @@ class Log:
         return self.base + 1
 
     def hint(self, prev: Index, ballot: Ballot) -> Index:
-        """Return the highest index at which this log may match a log with ``ballot`` at ``prev``.
+        """Return the highest index at which this log could match a peer's log.
 
-        Ballots never decrease along a log, so local entries with a later ballot cannot match and
-        are skipped (Raft, end of section 5.3; ``findConflictByTerm`` in etcd-io/raft).
+        The peer's entry at index ``prev`` has the ballot ``ballot``. Ballots never decrease along a
+        log, so local entries with a later ballot cannot match and are skipped (Raft, end of section
+        5.3; ``findConflictByTerm`` in etcd-io/raft).
         """
         upto = min(prev, self.last)
         if upto <= self.base:
@@ -204,7 +208,11 @@ class Log:
         return after is None or is_unknown(after) or after.prev == chain
 
     def repair(self, entry: Entry) -> bool:
-        """Replace a damaged entry if ``entry`` is provably identical. Return True if it was."""
+        """Replace a damaged entry with ``entry``, a copy received from a peer.
+
+        The copy is used only if a locally stored checksum proves that it is the same entry. Return
+        True if the entry was replaced.
+        """
         index = entry.index
         position = bisect_left(self.faulty, index)
         if position == len(self.faulty) or self.faulty[position] != index:
@@ -220,7 +228,7 @@ class Log:
         return is_verified
 
     def replace(self, entry: Entry) -> None:
-        """Replace a faulty entry."""
+        """Replace a damaged entry with an intact copy, without verifying the copy."""
         self.faulty.remove(entry.index)
         self._entries[entry.index - self.base - 1] = entry
         if entry.kind == KIND_SEAL:

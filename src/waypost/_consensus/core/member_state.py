@@ -79,9 +79,7 @@ class MemberState:
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
         self.repaired_from: Index = 0
-        """The lowest index that has been repaired in memory but not yet on disk, or 0 if there is
-        none.
-        """
+        """The lowest index that has been repaired in memory but not yet on disk, or 0."""
         self.snap = boot.snap
         self.applied: Index = boot.snap.index
         hard = boot.hard
@@ -89,10 +87,14 @@ class MemberState:
         if (self.journal.promised, self.journal.accepted) != (hard.promised, hard.accepted):
             self.journal.note_hard_state()
         if committed > self.log.last:
-            # These entries were once durable on this node, so the disk has lost data (etcd#10166).
+            # The log ends before an index that this node recorded as committed, so the disk has
+            # lost entries (compare etcd issue 10166).
             self.journal.distrust()
         self.commit: Index = min(committed, self.log.last)
-        """The highest index known to be stored on a quorum. It may lie beyond the Seal entry."""
+        """The highest index known to be stored on a quorum.
+
+        It may be higher than the index of the Seal entry that ends the epoch.
+        """
         self.seen = self.journal.promised
         """The highest ballot seen so far. A new campaign must use a higher ballot."""
         self.has_space = True
@@ -106,7 +108,10 @@ class MemberState:
 
     @property
     def visible(self) -> Index:
-        """The highest index that may be applied. It stops at the Seal or before a damaged entry."""
+        """The highest index that may be applied to the state machine.
+
+        This is the commit index, unless the end of the epoch or a damaged entry comes first.
+        """
         log = self.log
         return min(self.commit, log.seal or FOREVER, log.first_fault - 1)
 
@@ -123,7 +128,11 @@ class MemberState:
         return min(durable, self.repaired_from - 1) if self.repaired_from else durable
 
     def echo_of(self, timestamp: Ns) -> int:
-        """Encode a timestamp for a peer to echo back. The value is invalid after a restart."""
+        """Encode a timestamp for a peer to echo back.
+
+        A random offset is added, so that values sent before a restart are not mistaken for current
+        timestamps.
+        """
         return timestamp + self._echo_shift
 
     def time_of_echo(self, echo: int) -> Ns:
@@ -160,7 +169,11 @@ class MemberState:
         return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Record a snapshot and drop the entries that it covers, except for a short tail."""
+        """Record a snapshot and drop the entries that it covers.
+
+        The most recent entries stay in memory, so that a slow follower can catch up without a
+        snapshot.
+        """
         assert snap == self.identity(snap.index), f"{snap} does not belong to this log."
         if snap.index <= self.snap.index:
             return
@@ -222,7 +235,7 @@ class MemberState:
 
 
 def _in_epoch(hard: HardState, epoch: Epoch) -> HardState:
-    """Return ``hard`` with the promises that all members implicitly make when ``epoch`` starts."""
+    """Return ``hard`` with its ballots raised to at least the initial ballots of ``epoch``."""
 
     return HardState(
         max(hard.promised, epoch.first_ballot),

@@ -34,9 +34,13 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
 
 
 def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...]) -> Index:
-    """Return the index of the first frame missing from the log, repairing damaged entries too."""
+    """Return the index of the first frame that is missing from the local log or conflicts with it.
+
+    As a side effect, damaged local entries are replaced with the matching frames.
+    """
     log = state.log
-    # Skip committed entries. They always match and may have been compacted (openraft#511).
+    # Skip committed entries. They always match, and compaction may already have removed them from
+    # the local log (compare openraft issue 511).
     end = first + len(frames)
     for index in range(max(first, min(state.commit, log.first_fault - 1) + 1), end):
         if index > log.last:

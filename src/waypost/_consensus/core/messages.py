@@ -27,7 +27,10 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     pre: bool
     """True for a pre-vote, which does not change the voter's state."""
     accepted: Ballot
-    """The ballot in which the log was last synchronized. In Raft, this is the last entry's ballot.
+    """The ballot used to compare the candidate's log with the voter's log.
+
+    In Raft, this is the ballot of the last entry. In Paxos, it is the ballot in which the log was
+    last accepted.
     """
     last: Index
     commit: Index
@@ -43,15 +46,17 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     pre: bool
     ok: bool
     accepted: Ballot
-    """The ballot in which the voter's log was last synchronized, as in ``Prepare``."""
+    """The ballot that shows how recent the voter's log is. See ``Prepare.accepted``."""
     last: Index
     first: Index = 0
     """The index at which ``suffix`` starts, or 0 if there is no suffix."""
     suffix: tuple[bytes, ...] = ()
-    """Paxos only. The frames after the candidate's commit index, if the voter's log is more recent.
+    """The voter's entries after the candidate's commit index, as encoded frames.
+
+    Only Paxos uses this field, and only if the voter's log is more recent than the candidate's.
     """
     withheld: bool = False
-    """Paxos only. True if the suffix was omitted because it is compacted, unreadable or too long.
+    """True if ``suffix`` was omitted because it is compacted, unreadable or too long (Paxos only).
     """
 
 
@@ -64,34 +69,42 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     frames: tuple[bytes, ...]
     commit: Index
     round: int
-    """The heartbeat counter for this ballot. A quorum of acks for a round confirms earlier reads.
+    """The sequence number of the leader's latest heartbeat.
+
+    Once a quorum has acknowledged this number, the leader can serve the reads that arrived before
+    the heartbeat was sent.
     """
     base: Index = 0
-    """Paxos only. The last index that the leader took over. Followers must reach it before acking.
+    """The last index of the leader's log at the time of its election (Paxos only).
+
+    A follower acknowledges no entries until its log matches up to this index.
     """
     connected: bool = True
     """False if the leader has lost its quorum, which allows other members to start an election."""
     age: Ns = 0
     """The time since a quorum last confirmed the leader, measured when this message was sent."""
     echo: Ns = 0
-    """The latest ``Ack.sent`` from the receiver, which uses it to bound the age of its state."""
+    """The latest ``Ack.sent`` timestamp that the leader received from this follower.
+
+    The follower combines it with ``age`` to calculate how stale its state may be.
+    """
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The response to ``Append``."""
 
     ballot: Ballot
-    """The append's ballot, or the sender's promised ballot if the append's ballot was too low."""
+    """The ballot of the ``Append`` message, or the sender's own ballot if that is higher."""
     ok: bool
     match: Index
     """The index up to which the sender's log is durable and matches the leader's log.
 
-    In Paxos, it is 0 until the log is synchronized in this ballot.
+    In Paxos, it is 0 until the sender has all entries up to ``Append.base``.
     """
     held: Index
     """The index up to which the sender's log matches the leader's log, whether durable or not."""
     round: int
-    """The round of the latest append, or 0 if this ack does not confirm the leader."""
+    """The latest ``Append.round`` received, or 0 if this ack must not count toward a quorum."""
     hint: Index = 0
     """In a rejection, the highest index at which the logs may match. The leader retries after it.
     """
@@ -131,13 +144,17 @@ class LogHello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The response to ``LogHello``, with the sender's promised ballot or the ballot it leads."""
+    """The response to ``LogHello``.
+
+    ``ballot`` is the highest ballot that the sender has promised. ``leads`` is True if the sender
+    is the leader of that ballot.
+    """
 
     ballot: Ballot
     nonce: int
     leads: bool
     last: Index
-    """The leader's last index. The recovering member must commit up to it before voting again."""
+    """The leader's last log index, which the recovering member must reach before it votes again."""
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):

@@ -32,10 +32,12 @@ class PaxosCore(ReplicatedCore):
     # Phase 1, acceptor
 
     def _on_prepare(self, src: Nid, message: Prepare) -> None:
-        """ "If an acceptor receives a prepare request with number n greater than that of any
-        prepare request to which it has already responded, then it responds with a promise not to
-        accept any more proposals numbered less than n and with the highest-numbered proposal (if
-        any) that it has accepted" (Paxos Made Simple, section 2.2).
+        """Handle a prepare request (phase 1a).
+
+        From Paxos Made Simple, section 2.2: "If an acceptor receives a prepare request with number
+        n greater than that of any prepare request to which it has already responded, then it
+        responds with a promise not to accept any more proposals numbered less than n and with the
+        highest-numbered proposal (if any) that it has accepted.".
         """
         state = self._state
         ballot = message.ballot
@@ -45,14 +47,16 @@ class PaxosCore(ReplicatedCore):
             return
         promise = self._promise(message)
         if message.pre:
-            # If the local log is more recent but cannot be sent, reject the pre-vote so that this
-            # member can become the leader instead.
+            # If the local log is more recent than the candidate's but cannot be included in a
+            # promise, reject the pre-vote. This member can then become the leader instead.
             is_useful = not promise.withheld
             state.send(src, Promise(ballot, True, is_useful, promise.accepted, promise.last))
             return
         if ballot > state.journal.promised:
             self._defer_to(ballot)
-            if not promise.withheld:  # Otherwise, keep the timer in case the candidate fails.
+            # The candidate cannot use a promise that omits the log suffix, so such a promise must
+            # not delay this member's own election.
+            if not promise.withheld:
                 self._reset_election_timer()
         state.journal.promise(ballot)
         state.journal.hold(src, promise)
@@ -88,7 +92,8 @@ class PaxosCore(ReplicatedCore):
         for promise in promises:
             if not promise.withheld and (promise.accepted, promise.last) > best:
                 best, giver = (promise.accepted, promise.last), promise
-        # Don't count a promise whose log is more recent but was not sent.
+        # Ignore voters that have a more recent log but did not send it. Counting their promises
+        # could lose committed entries.
         counted = [each for each in promises if (each.accepted, each.last) <= best]
         if len(counted) + 1 < state.quorum:
             return
@@ -113,9 +118,11 @@ class PaxosCore(ReplicatedCore):
     # Phase 2, acceptor
 
     def _on_append(self, src: Nid, message: Append) -> None:
-        """ "If an acceptor receives an accept request for a proposal numbered n, it accepts the
-        proposal unless it has already responded to a prepare request having a number greater than
-        n."
+        """Handle an accept request (phase 2a).
+
+        From Paxos Made Simple, section 2.2: "If an acceptor receives an accept request for a
+        proposal numbered n, it accepts the proposal unless it has already responded to a prepare
+        request having a number greater than n.".
         """
         state = self._state
         if not self._admits(message.ballot):
@@ -131,12 +138,12 @@ class PaxosCore(ReplicatedCore):
         follower.accept(merge(state, message.prev, message.frames))
         if not follower.is_synchronised and follower.verified >= message.base:
             self._synchronise(follower)
-        # Verified entries match the proposer's log, so they can be committed even before the log is
-        # synchronized.
+        # Entries up to follower.verified are known to match the leader's log, so they can be marked
+        # as committed even while this node is still catching up.
         self._learn_commit(min(message.commit, follower.verified))
 
     def _synchronise(self, follower: Follower) -> None:
-        """Trim the unverified entries and accept the log in the follower's ballot.
+        """Remove the entries not known to match the leader's log, and accept the leader's ballot.
 
         Both changes go into one write. If only the ballot were stored, stale entries would count as
         accepted in a ballot in which they were never proposed.
@@ -156,5 +163,5 @@ class PaxosCore(ReplicatedCore):
             state.write_repairs()
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Promise the highest ballot that this acceptor may have promised before."""
+        """Return ``forgotten``, the highest ballot that this node may have promised before."""
         return forgotten

@@ -29,7 +29,10 @@ class PendingProposals:
         self.done: list[Done] = []
         self.uncommitted_bytes = 0
         self.deadline: Ns = FOREVER
-        """The time at which the remaining orphans are reported as *unknown*."""
+        """The time at which to stop waiting for proposals from an earlier leadership.
+
+        Their outcome is then reported as unknown.
+        """
 
     def refuse(self, request_id: RequestId, hint: Nid) -> None:
         """Reject a proposal that was never added to the log."""
@@ -49,7 +52,10 @@ class PendingProposals:
             self.done.append(Done(request_id, "committed", index, self._me))
 
     def orphan(self, ballot: Ballot, until: Ns) -> None:
-        """Turn the pending proposals into orphans when the leader steps down."""
+        """Move the pending proposals to the orphan list when this node stops being the leader.
+
+        The next leader may still commit them, so their results stay open until the time ``until``.
+        """
         if self._waiting:
             self._orphans += [(index, ballot, request_id) for index, request_id, _ in self._waiting]
             self._orphans.sort()
@@ -58,7 +64,11 @@ class PendingProposals:
             self.deadline = until
 
     def settle(self, log: Log, commit: Index, leader: Nid) -> None:
-        """Resolve the orphans up to index ``commit``."""
+        """Report the results of orphaned proposals whose index is now committed.
+
+        A proposal succeeded if the committed entry at its index has the ballot in which it was
+        proposed.
+        """
         if not self._orphans or self._orphans[0][0] > commit:
             return
         rest: list[tuple[Index, Ballot, RequestId]] = []
@@ -74,7 +84,7 @@ class PendingProposals:
         self._keep(rest)
 
     def lose_beyond(self, seal: Index, leader: Nid) -> None:
-        """Report all proposals after index ``seal``, where the epoch ends, as *lost*."""
+        """Fail all proposals after index ``seal``, because the epoch ends at that index."""
         while self._waiting and self._waiting[-1][0] > seal:
             _, request_id, size = self._waiting.pop()
             self.uncommitted_bytes -= size
@@ -85,7 +95,7 @@ class PendingProposals:
         self._keep([orphan for orphan in self._orphans if orphan[0] <= seal])
 
     def give_up(self, leader: Nid) -> None:
-        """Report all orphans as *unknown* after their deadline has passed."""
+        """Stop waiting for the orphaned proposals, and report their outcome as unknown."""
         self.done += [Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]
         self._keep([])
 

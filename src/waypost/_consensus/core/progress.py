@@ -41,7 +41,7 @@ class Progress:
         """The index of the next entry to send."""
         self.is_probing = True
         self.is_paused = False
-        """True while a probe is in flight. The next heartbeat sends another probe."""
+        """True while the leader waits for the response to a probe. The next heartbeat clears it."""
         self.is_due = True
         """True if an append must be sent even when there are no new entries."""
         self.snapshot: Index = 0
@@ -54,7 +54,7 @@ class Progress:
         self.sent_commit: Index = 0
         self.acked_round = 0
         self.last_contact: Ns = now
-        """When the last ack of this ballot arrived."""
+        """The time at which the peer's last ack arrived."""
         self.echo: Ns = 0
         """The latest ``Ack.sent`` received from the peer."""
 
@@ -67,7 +67,7 @@ class Progress:
         self._empty_window()
 
     def await_snapshot(self, index: Index) -> None:
-        """Send no entries until the peer has the snapshot."""
+        """Pause replication to the peer until it has installed the snapshot at ``index``."""
         self.snapshot = index
         self.resume = 0
         self._empty_window()

@@ -20,7 +20,7 @@ from waypost._consensus.core.replicated import ReplicatedCore
 
 
 class RaftCore(ReplicatedCore):
-    """A member that uses Raft."""
+    """The consensus core that implements Raft."""
 
     def _admits(self, ballot: Ballot) -> bool:
         return ballot.round >= self._state.journal.promised.round
@@ -31,7 +31,8 @@ class RaftCore(ReplicatedCore):
         journal = self._state.journal
         ballot = message.ballot
         current_term, voted_for = journal.promised.round, journal.promised.node
-        # 1. Reply false if term < currentTerm.  Do not disturb a leader that is alive (section 6).
+        # 1. Reply false if term < currentTerm. Also deny the vote while the current leader is alive
+        #    (section 6 of the Raft paper).
         may_vote = self._admits(ballot) and (message.force or not self._is_loyal_against(src))
         # 2. If votedFor is null or candidateId, and candidate's log is at least as up-to-date as
         #    receiver's log, grant vote.
@@ -60,13 +61,15 @@ class RaftCore(ReplicatedCore):
         return self._state.log.last_ballot, self._state.log.last
 
     def _is_up_to_date(self, candidate: Prepare) -> bool:
-        """ "If the logs have last entries with different terms, then the log with the later term is
-        more up-to-date.  If the logs end with the same term, then whichever log is longer is more
-        up-to-date" (section 5.4.1).
+        """Return True if the candidate's log is at least as up to date as the local log.
+
+        From section 5.4.1 of the Raft paper: "If the logs have last entries with different terms,
+        then the log with the later term is more up-to-date. If the logs end with the same term,
+        then whichever log is longer is more up-to-date.".
         """
         log = self._state.log
         if log.last > log.base and is_unknown(log.at(log.last)):
-            return False  # The unreadable last entry could be from any term.
+            return False  # The last entry is unreadable, so the logs cannot be compared.
         return (candidate.accepted, candidate.last) >= self._credentials()
 
     # AppendEntries RPC, receiver implementation
@@ -97,9 +100,10 @@ class RaftCore(ReplicatedCore):
     # Rules for Servers: Candidates, Leaders
 
     def _elected(self, campaign: Campaign) -> None:
-        """ "Upon election" a leader appends a no-op (section 8).  Committing it also commits the
-        entries before it: "only log entries from the leader's current term are committed by
-        counting replicas" (section 5.4.2).
+        """Become the leader and append a no-op entry (section 8 of the Raft paper).
+
+        A leader may only commit entries of its own term by counting replicas (section 5.4.2).
+        Committing the no-op also commits all earlier entries.
         """
         first = self._state.log.last + 1
         self._lead(campaign.ballot, barrier=first, base=first - 1, counts_from=first)
@@ -110,7 +114,11 @@ class RaftCore(ReplicatedCore):
         self._lead(self._state.journal.promised, barrier=last, base=last, counts_from=last + 1)
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Return a ballot that blocks voting in a term in which this member may have voted."""
+        """Return the ballot to promise after the disk may have lost the record of a vote.
+
+        The ballot counts as a vote in the latest term, so this member cannot vote twice in that
+        term.
+        """
 
         promised = self._state.journal.promised
         if forgotten.round > promised.round or promised.node == 0:

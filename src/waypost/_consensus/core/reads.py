@@ -31,7 +31,7 @@ class ReadRounds:
         self.newest = 0
         self.confirmed = 0
         self.confirmed_at: Ns = 0
-        """The start time of the latest confirmed round, or 0 if no round has been confirmed."""
+        """The start time of the latest heartbeat round that a quorum acknowledged, or 0."""
         self.confirmed_commit: Index = 0
         """The commit index at ``confirmed_at``."""
         self._pending: deque[tuple[int, Ns, Index]] = deque()  # (round, start time, commit index)
@@ -39,24 +39,24 @@ class ReadRounds:
 
     @property
     def is_idle(self) -> bool:
-        """True if no round is in flight."""
+        """True if a quorum has acknowledged the latest heartbeat round."""
         return self.confirmed == self.newest
 
     @property
     def is_wanted(self) -> bool:
-        """True if a read is waiting for a round that has not started yet."""
+        """True if a read is waiting for a heartbeat round that has not started yet."""
         return bool(self._waiting) and self._waiting[-1][0] > self.newest
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def begin(self, now: Ns, commit: Index) -> None:
-        """Begin the next round."""
+        """Start the next heartbeat round, and record its start time and commit index."""
         self.newest += 1
         self._pending.append((self.newest, now, commit))
 
     def read(self, requester: Nid, request_id: int, index: Index) -> None:
-        """Queue a read for the next round."""
+        """Queue a read until a quorum acknowledges the next heartbeat round."""
         self._waiting.append((self.newest + 1, requester, request_id, index))
 
     def confirm(self, round_: int) -> None:
@@ -86,11 +86,11 @@ class ReadRounds:
 
 
 class FollowerReads:
-    """Batches a follower's reads, with one read index request to the leader in flight at a time.
+    """Batches a follower's reads, so that only one read index request is in flight at a time.
 
-    Only the response to the current request is accepted, because only that request was sent after
-    its reads arrived. Request numbers start at a random value, so a response from before a restart
-    matches no request.
+    A response is accepted only if it matches the current request. An older request was sent before
+    the reads arrived, so its index could be stale. Request numbers start at a random value, so that
+    a response from before a restart matches no request.
     """
 
     __slots__ = ("_number", "_request_ids", "_requested", "until")
@@ -119,7 +119,10 @@ class FollowerReads:
         return self._number
 
     def take_confirmed(self, number: int) -> list[RequestId]:
-        """Remove and return the reads of request ``number``, or no reads if it is outdated."""
+        """Remove and return the reads covered by request ``number``.
+
+        Return an empty list if ``number`` is not the current request.
+        """
         if number != self._number:
             return []
         requested, self._requested = self._requested, []
@@ -134,26 +137,25 @@ class FollowerReads:
 
 
 class Freshness:
-    """Tracks an upper bound on the age of the applied state.
+    """Tracks the time as of which the state machine is known to be up to date.
 
-    ``offer`` records the commit index at a point in time. Once that index is applied, the state is
-    at least as recent as that time. A pending offer is never replaced by a newer offer, because
-    under load no offer would ever be reached. A snapshot counts as applied only once it is loaded,
-    which may take seconds.
+    ``offer`` records a sample, which is the commit index at a point in time. Once that index is
+    applied, ``at`` advances to the time of the sample. New samples are ignored while an earlier
+    sample is pending. Otherwise, under constant load, the applied index would never catch up with
+    the latest sample. A snapshot counts as applied only once it is loaded, which may take seconds.
     """
 
     __slots__ = ("_applied", "_commit", "_offered", "at")
 
     def __init__(self) -> None:
         self.at: Ns = 0
-        """The applied state includes everything committed at this time. The value is 0 if unknown.
-        """
+        """The time as of which the state machine is known to be up to date, or 0 if unknown."""
         self._applied: Index = 0
         self._offered: Ns = 0
         self._commit: Index = 0
 
     def offer(self, timestamp: Ns, commit: Index) -> None:
-        """Record that the commit index was at most ``commit`` at time ``moment``."""
+        """Record that the commit index was at most ``commit`` at time ``timestamp``."""
         if commit <= self._applied:
             self.at = max(self.at, timestamp)
         elif not self._offered:

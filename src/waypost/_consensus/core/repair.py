@@ -20,7 +20,7 @@ from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import LogHello, LogHelloAck, Repair, Repaired
 
 _REPAIRS_AT_ONCE = 64
-"""Limits how many entries one request lists, which keeps repair messages small."""
+"""Limits how many entries one repair request lists, so that the messages stay small."""
 
 
 class DiskRepair:
@@ -34,7 +34,7 @@ class DiskRepair:
         self._responses: dict[Nid, Ballot] = {}
         self._target: tuple[Ballot, Index] | None = None  # The leader's ballot and last index.
         self.at: Ns = state.now if self._is_needed else FOREVER
-        """The time at which to send the next requests."""
+        """The time at which to send the next repair requests."""
 
     @property
     def _is_needed(self) -> bool:
@@ -48,7 +48,7 @@ class DiskRepair:
         return max(self._responses.values(), default=self._state.journal.promised)
 
     def tick(self) -> None:
-        """Request the missing promises and entries if the retry timer has expired."""
+        """Request the peers' ballots and copies of damaged entries, if a retry is due."""
         state = self._state
         if not self._is_needed:
             self.at = FOREVER
@@ -60,8 +60,9 @@ class DiskRepair:
             for nid in state.peers:
                 state.send(nid, LogHello(promised, self._nonce))
         if state.log.faulty:
-            # Request the last damaged entries, because an unreadable entry is verified by its
-            # successor. Also request the first, because the leader resends from there.
+            # Repair works backward, because an entry without a readable header can only be verified
+            # with the checksum stored in the next entry. Request the last damaged entries, but also
+            # the first one, which is the index from which the leader resends its log.
             faulty = state.log.faulty
             indexes = (faulty[0], *faulty[1:][-_REPAIRS_AT_ONCE:])
             for nid in state.peers:
@@ -76,7 +77,7 @@ class DiskRepair:
             self._target = (message.ballot, message.last)
 
     def has_caught_up(self, follower: Follower) -> bool:
-        """Return True if the disk again has every entry that it may have acknowledged."""
+        """Return True if this node has recovered every entry that it may have acknowledged."""
         state, target = self._state, self._target
         if target is None or self.forgotten is None or state.log.faulty or state.repaired_from:
             return False

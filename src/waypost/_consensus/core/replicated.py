@@ -81,7 +81,8 @@ class ReplicatedCore(Roles):
             case Prepare():
                 if not message.pre:
                     state.note_ballot(message.ballot)
-                # A node whose disk may have lost a promise must not vote.
+                # A node whose disk may have lost the record of an earlier vote must not vote,
+                # because it could contradict that vote.
                 if not state.journal.suspect:
                     self._on_prepare(src, message)
             case Promise():
@@ -103,7 +104,12 @@ class ReplicatedCore(Roles):
                 self._repair.on_repaired(message)
 
     def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Append a batch. Reject it if this node is not the leader, is full, or has a Seal."""
+        """Append a batch to the log.
+
+        The batch is rejected if this node is not the leader, is transferring leadership, has a full
+        disk or has too much uncommitted data. It is also rejected if the log already contains the
+        Seal entry that ends the epoch.
+        """
         self._append(now, KIND_BATCH, payload, request_id)
 
     def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
@@ -131,7 +137,11 @@ class ReplicatedCore(Roles):
             proposals.expect(self._put(kind, payload), request_id, size)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
-        """Request a read index. A leader confirms it with a quorum, and a follower forwards it."""
+        """Request the index at which a linearizable read can be served.
+
+        A leader first confirms its leadership with a quorum. A follower forwards the request to the
+        leader.
+        """
         self._set_time(now)
         if self._state.sealed:
             self._state.reads_failed.append(request_id)
@@ -188,11 +198,14 @@ class ReplicatedCore(Roles):
         self._state.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:
-        """Install a peer's snapshot. Any peer may send one, since it only has committed entries."""
+        """Install a snapshot received from a peer.
+
+        The sender does not have to be the leader, because a snapshot covers only committed entries.
+        """
         self._set_time(now)
         assert src != self._state.me, "A node must not receive a snapshot from itself."
         if self._leader is None and self._state.install(snap):
-            self._campaign = None  # The campaign was based on the old log.
+            self._campaign = None  # Abandon any election, because the log has changed.
             self._status_is_due = True
             self._follower.accept(snap.index)
             self._follower.persisted()
@@ -205,9 +218,10 @@ class ReplicatedCore(Roles):
             self._leader.snapshot_sent(to, index, ok=ok)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Record whether the disk has space.
+        """Record whether the disk has free space.
 
-        A full leader rejects proposals and tries to hand over.
+        A leader with a full disk rejects proposals and tries to transfer leadership to another
+        member.
         """
         self._state.has_space = ok
         if self._leader is not None:
@@ -216,7 +230,11 @@ class ReplicatedCore(Roles):
     # Recovery
 
     def _recover(self) -> None:
-        """Renew the promises that the disk may have lost, and resume voting once caught up."""
+        """Advance the recovery of a node whose disk may have lost data.
+
+        The node first promises the highest ballot that its peers have reported. It resumes voting
+        once it has caught up with the leader.
+        """
         state, healing, follower = self._state, self._repair, self._follower
         forgotten = healing.forgotten
         if forgotten is None:

@@ -67,8 +67,8 @@ class Roles(ABC):
         wait = int(random() * election)
         self._election_at: Ns = now + (wait if is_new else election + wait)
         is_first = state.journal.promised == Ballot(epoch.number, 1, me)
-        # If the log or the snapshot has entries from this epoch, the epoch has already had a
-        # leader.
+        # The designated first leader may skip the election only while the epoch has no entries.
+        # Existing entries mean that the epoch has already had a leader.
         if may_lead_first and is_first and state.log.last < epoch.first and not self._is_damaged:
             self._lead_first()
 
@@ -96,7 +96,7 @@ class Roles(ABC):
 
     @abstractmethod
     def _lead_first(self) -> None:
-        """Become the leader of the epoch's first ballot, which has no accepted entries yet."""
+        """Become the epoch's first leader without an election."""
 
     @abstractmethod
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
@@ -133,8 +133,8 @@ class Roles(ABC):
         state = self._state
         half = state.settings.election // 2
         if now - state.now > half and now - self.deadline > half:
-            # A gap this long means that the process was paused. Delay the timeouts, because unread
-            # messages may show that the leader is alive.
+            # A gap this long means that the process was paused. Postpone the timeouts, because
+            # messages from the peers may still be waiting to be read.
             state.now = now
             if self._leader is not None:
                 self._leader.resume()
@@ -151,7 +151,7 @@ class Roles(ABC):
         self._election_at = state.now + limit + int(state.random() * limit)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """Schedule an early election if the exited node ``nid`` was the leader.
+        """Schedule an early election if node ``nid``, which has exited, was the leader.
 
         Members stagger their elections in node id order to avoid split votes.
         """
@@ -212,8 +212,8 @@ class Roles(ABC):
             for nid in state.peers:
                 state.send(nid, message)
         else:
-            # Persist the promise before sending requests, so that the ballot is never reused after
-            # a crash.
+            # Persist this node's own vote before requesting votes from others, so that it never
+            # reuses the ballot after a crash.
             self._reset_election_timer()
             self._follower.lose_leader()
             journal.promise(ballot)
@@ -248,7 +248,7 @@ class Roles(ABC):
             self._elected(campaign)
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
-        """Start an election immediately, because the leader is handing over to this node."""
+        """Start an election immediately, because leadership is being transferred to this node."""
         follower, state = self._follower, self._state
         is_ours = follower.leader == src and follower.ballot == message.ballot
         if is_ours and self._leader is None and state.has_space and self._may_campaign:
@@ -281,8 +281,9 @@ class Roles(ABC):
                 self._learn_commit(leader.committed)
             leader.serve()
         elif not message.ok and message.ballot > leader.ballot:
-            # The peer has promised a higher ballot and can never follow this ballot again. Only a
-            # new election with an even higher ballot brings it back (etcd#8501).
+            # The peer has promised a higher ballot, so it will reject all messages from this
+            # leader. Step down and start an election with an even higher ballot, so that the peer
+            # can take part again (compare etcd issue 8501).
             self._state.note_ballot(message.ballot)
             self._step_down(soon=True)
 
@@ -334,7 +335,10 @@ class Roles(ABC):
     # Following
 
     def _follow(self, ballot: Ballot, leader: Nid) -> Follower:
-        """Follow ``leader`` in ``ballot``. No higher ballot may have been promised."""
+        """Become a follower of ``leader`` in ``ballot``.
+
+        The caller must have checked that this node has not promised a higher ballot.
+        """
         if self._leader is not None:
             self._step_down(soon=False)
         follower = self._follower
@@ -350,7 +354,7 @@ class Roles(ABC):
         return follower
 
     def _note_leader_contact(self, follower: Follower, message: Append) -> None:
-        """Process an append's heartbeat fields, campaigning early if the leader has no quorum."""
+        """Process a heartbeat, and schedule an early election if the leader has lost its quorum."""
         follower.on_append(message)
         state = self._state
         if not follower.leader_is_connected:
@@ -371,7 +375,7 @@ class Roles(ABC):
             self._election_at = state.now + int(state.random() * state.settings.heartbeat)
 
     def _defer_to(self, ballot: Ballot) -> None:
-        """Stop leading, campaigning or following, because another candidate has a higher ballot."""
+        """Give up the current role, because another candidate has a higher ballot."""
         if self._leader is not None and ballot > self._leader.ballot:
             self._step_down(soon=False)
         if self._campaign is not None and not self._campaign.is_pre:

@@ -36,7 +36,9 @@ from waypost._consensus.core.entry import encode
 from waypost.errors import Invalid, ProtocolViolation
 
 UNCOMMITTED_BYTES_MAX = 16 << 20
-"""Bounds the memory used by proposals while the disk is slow. Replicated cores use the same limit.
+"""The limit on uncommitted payload bytes, which bounds memory use while the disk is slow.
+
+The Raft and Paxos cores use the same limit by default.
 """
 
 
@@ -77,7 +79,7 @@ class SoloCore:
         self._reads_failed: list[RequestId] = []
 
     def _find_seal(self) -> Index:
-        """Return the index of this epoch's Seal, or 0."""
+        """Return the index of the Seal entry that ends this epoch, or 0 if there is none."""
         epoch = self._ballot.epoch
         if self._snap.kind == KIND_SEAL and self._snap.ballot.epoch == epoch:
             return self._snap.index
@@ -153,10 +155,10 @@ class SoloCore:
             self._seal = entry.index
 
     def read(self, now: Ns, request_id: RequestId) -> None:
-        """Confirm a read immediately at the commit index, since no later entry has been revealed.
+        """Confirm a read immediately, using the current commit index.
 
-        Reads fail once the epoch is sealed, because the next epoch may have continued on other
-        nodes.
+        No quorum check is needed, because no other node can commit entries. Reads fail once the
+        epoch has ended, because the log may have continued on other nodes.
         """
         self._set_time(now)
         if self._is_sealed:
@@ -174,7 +176,7 @@ class SoloCore:
             )
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
-        """Only advance the clock, because a single node has no peers."""
+        """Ignore the notification, because a single node has no peers."""
         self._set_time(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
@@ -202,7 +204,10 @@ class SoloCore:
         self._applied = index
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
+        """Return the entries from ``first`` to ``last``, inclusive.
+
+        The range must not include entries that have been removed by compaction.
+        """
         snapped = self._snap.index
         assert snapped < first <= last + 1 <= self._last + 1, (
             f"Entries {first} to {last} are outside {snapped + 1} to {self._last}."
@@ -218,7 +223,7 @@ class SoloCore:
         return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Drop the log up to ``snap`` from memory, and record the snapshot in the next write."""
+        """Drop the entries that ``snap`` covers, and record the snapshot in the next write."""
         assert snap == self.snap(snap.index), f"{snap} does not belong to this log."
         if snap.index > self._snap.index:
             del self._log[: snap.index - self._snap.index]
@@ -243,7 +248,8 @@ class SoloCore:
     def ready(self) -> Ready | None:
         """Return the pending write and results, or None if there are none."""
         write = self._next_write()
-        # The commit index needs no separate check, because every commit also adds a result.
+        # There is no need to check whether the commit index advanced, because every newly committed
+        # entry also adds a result to _done.
         is_due = self._done or self._reads or self._reads_failed or self._status_is_due
         if write is None and not is_due:
             return None

@@ -1,7 +1,7 @@
-"""Announce the newest epoch to its old and new members until the epoch is released.
+"""This module announces a new epoch to its members and to those of the previous epoch.
 
-Every node that has learned of the epoch announces it, because a new member has no other way to
-discover that the epoch exists.
+Announcements continue until a quorum of the new members has caught up. Every node that has learned
+of the epoch announces it, because a new member has no other way to discover that the epoch exists.
 """
 
 from collections.abc import Iterable
@@ -43,7 +43,7 @@ class Announcement:
             self._informed.add(nid)
 
     def next_targets(self, now: Ns, targets: Iterable[Nid]) -> list[Nid]:
-        """Return the nodes to notify now, and schedule the next round."""
+        """Return the nodes that still need the announcement, and schedule the next retry."""
         self.deadline = now + self._wait
         self._wait = min(2 * self._wait, LAST_WAIT)
         return [nid for nid in targets if nid not in self._informed]

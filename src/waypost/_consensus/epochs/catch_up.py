@@ -14,9 +14,10 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 
 STALE_AFTER_ELECTIONS = 4
-"""If a peer's data is older than this many election timeouts, the peer is probably partitioned.
+"""The age, in election timeouts, beyond which a peer's data is considered stale.
 
-The limit leaves time for a normal election.
+Such a peer is probably partitioned, so the learner switches to another peer. The limit is long
+enough for a normal election to finish.
 """
 
 
@@ -41,7 +42,7 @@ class CatchUp:
 
     @property
     def fresh(self) -> Ns:
-        """The local time up to which all committed entries are known to be applied."""
+        """The local time as of which this node's state is known to be up to date."""
         return self._freshness.at
 
     def applied(self, index: Index) -> None:
@@ -65,12 +66,12 @@ class CatchUp:
             self._position = int(self._random() * len(targets))
 
     def stop(self) -> None:
-        """Stop fetching, because this node now runs a core."""
+        """Stop fetching, because this node has become a voting member."""
         self._targets = ()
         self.deadline = FOREVER
 
     def tick(self, now: Ns) -> None:
-        """Send a ``Fetch``, switching to the next peer if the previous request timed out."""
+        """Send a ``Fetch`` request, switching peers if the previous request timed out."""
         if self._sent >= 0:
             self._position += 1
         self._send_request(now)
@@ -86,11 +87,11 @@ class CatchUp:
         self._outbox.send(self._target, fetch)
 
     def on_fetched(self, now: Ns, src: Nid, message: Fetched) -> None:
-        """Add the fetched entries to the log, and fetch more."""
+        """Add the fetched entries to the log, and send the next ``Fetch`` request."""
         log, learner_log = self._log, self._log.learner_log
         known = log.known
         if learner_log is None or known.newest is None:
-            return  # The request was sent before a restart.
+            return  # This node is not fetching, so the response is outdated.
         if message.released and message.number == known.number:
             log.release(message.number)
         before = learner_log.commit
@@ -108,7 +109,7 @@ class CatchUp:
             if log.commit == before and (known.coming is not None or not is_fresh):
                 self._position += 1
             elif self.leader in self._targets:
-                # Prefer the leader, which has new entries first and needs to track prospective
-                # members.
+                # Prefer to fetch from the leader. It receives new entries first, and it must see a
+                # learner's progress before it can add that learner as a member.
                 self._position = self._targets.index(self.leader)
             self._send_request(now)

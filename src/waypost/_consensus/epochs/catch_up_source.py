@@ -15,7 +15,7 @@ from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 FETCHED_BYTES_MAX = 1 << 20
 """The size limit for one response, so that catch-up does not delay other messages for long."""
 FORGOTTEN_AFTER_ELECTIONS = 20
-"""A learner is dropped after this many silent election timeouts.
+"""The number of election timeouts without a request after which a learner is no longer tracked.
 
 A live learner retries once per timeout, so this tolerates many lost requests.
 """
@@ -25,7 +25,7 @@ class Learner(msgspec.Struct):
     """The state that this node tracks for one learner."""
 
     commit: Index
-    """The index up to which the learner has the log."""
+    """The index of the last committed entry that the learner has."""
     echo: Ns
     number: int
     """The newest epoch number that the learner reported."""
@@ -34,7 +34,7 @@ class Learner(msgspec.Struct):
     due: Ns
     """The time at which to respond even if there are no new entries."""
     has_response: bool = False
-    """True if the learner's last ``Fetch`` has been responded to."""
+    """True if this node has responded to the learner's latest ``Fetch`` request."""
     snapshot: Index = 0
     """The index of the snapshot being sent to the learner, or 0 if there is none."""
 
@@ -81,7 +81,8 @@ class CatchUpSource:
     def send_entries(self, now: Ns, leader: Nid, fresh: Ns) -> None:
         """Send new entries to the learners, or an empty response if a heartbeat is due.
 
-        ``leader`` and ``fresh`` come from this node's status.
+        ``leader`` is the current leader's id, and ``fresh`` is the time as of which this node is
+        known to be up to date.
         """
         log = self._log
         self._served = committed = log.handed
@@ -117,7 +118,7 @@ class CatchUpSource:
         )
 
     def _frames_after(self, commit: Index) -> tuple[bytes, ...]:
-        """Return the entries after ``commit``: as many as fit in one message, and at least one."""
+        """Return as many frames after index ``commit`` as fit in one message, but at least one."""
         frames: list[bytes] = []
         size = 0
         for index in range(commit + 1, self._log.handed + 1):
@@ -129,11 +130,16 @@ class CatchUpSource:
         return tuple(frames)
 
     def snapshot_sent(self, nid: Nid, *, ok: bool) -> bool:
-        """Record the end of a snapshot transfer. Return False if ``nid`` is not a learner."""
+        """Record the end of a snapshot transfer to a learner.
+
+        Return False if no snapshot was being sent to a learner with the id ``nid``.
+        """
         learner = self.learners.get(nid)
         if learner is None or not learner.snapshot:
             return False
         if ok:
             learner.commit = max(learner.commit, learner.snapshot)
-        learner.snapshot = 0  # If the snapshot was lost, the next Fetch reveals that.
+        # If the learner did not receive the snapshot, its next Fetch request still has the old
+        # commit index, which triggers another transfer.
+        learner.snapshot = 0
         return True

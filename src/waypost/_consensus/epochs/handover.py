@@ -48,13 +48,17 @@ from waypost._consensus.epochs.step import Step
 from waypost.errors import ProtocolViolation
 
 SEAL_TIMEOUT: Ns = 300_000_000
-"""How long to wait for the Seal from an external log after a peer announces the next epoch.
+"""How long to wait for an external log to deliver the Seal entry that ends the current epoch.
 
-The wait is short because this node cannot join the next epoch in the meantime.
+The wait starts when a peer announces the next epoch. It is short because this node cannot join the
+next epoch in the meantime.
 """
 
 MakeCore = Callable[[Epoch, Boot, bool], Core]
-"""A factory for an epoch's core. The last argument is True if it may lead the first ballot."""
+"""A function that creates the consensus core for an epoch.
+
+The last argument is True if the node may become the first leader without an election.
+"""
 
 
 class Handover:
@@ -79,29 +83,40 @@ class Handover:
         self._now: Ns = 0
         self.snap = boot.snap
         self.hard = boot.hard
-        self.commit: Index = boot.snap.index  # The last index that may be delivered.
+        self.commit: Index = boot.snap.index  # The last index that may be applied.
         self.handed: Index = applied
         self.applied: Index = applied
         self.has_space = True
         self.core: Core | None = None
         self.learner_log: LearnerLog | None = None
         self._base: Seq = 0  # The number of writes before the current core's first write.
-        self._durable: Index = boot.snap.index + len(boot.entries)  # Used only without a core.
+        # Only used while this node is a learner.
+        self._durable: Index = boot.snap.index + len(boot.entries)
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
         self._active_members: set[Nid] = set()  # Members that have sent a message in this epoch.
-        self._sealed_by: Epoch | None = None  # The next epoch, once its Seal is delivered.
-        self._awaited: Epoch | None = None  # An announced epoch whose Seal has not arrived.
+        # The next epoch, or None until this node receives the Seal entry that ends the current
+        # epoch.
+        self._sealed_by: Epoch | None = None
+        # The next epoch, if a peer announced it before the external log delivered the last entry of
+        # the current epoch.
+        self._awaited: Epoch | None = None
         self.deadline: Ns = FOREVER
-        """The time at which to stop waiting for the Seal from the external log."""
+        """The time at which to stop waiting for the external log to deliver the epoch's last entry.
+        """
 
     def boot(self, now: Ns, boot: Boot) -> None:
-        """Resume from the recovered state. After a restart, the leader is always elected."""
+        """Resume from the state recovered from disk.
+
+        A restarted node must win an election to become the leader, even if it is the epoch's
+        designated first leader.
+        """
         self._now = now
         known, epoch = self.known, self.known.started
         is_lost = known.newest is None and bool(boot.entries)
         if is_lost:
-            # The log has entries, but the epoch record is unreadable. Without it, this node cannot
-            # determine which promises still apply.
+            # The log has entries, but the record of the current epoch is unreadable. This node
+            # cannot determine which of its earlier votes still apply, so treat the disk as having
+            # lost data.
             self.hard = msgspec.structs.replace(boot.hard, commit=boot.snap.index, suspect=True)
         if epoch is not None:
             self._maybe_release(epoch)
@@ -118,7 +133,7 @@ class Handover:
 
     @property
     def has_voted(self) -> bool:
-        """True if this node has ever made a promise, which means that it has been a member."""
+        """True if this node has ever promised a ballot, which only voting members do."""
         return self.hard.promised != NO_BALLOT
 
     @property
@@ -157,7 +172,10 @@ class Handover:
     # Running the core
 
     def advance(self) -> None:
-        """Queue the core's output and newly committed entries, and leave a sealed epoch."""
+        """Queue the core's output and the newly committed entries for the driver.
+
+        If those entries end the current epoch, also move to the next epoch.
+        """
         core = self.core
         ready = core.ready() if core is not None else None
         if core is not None and ready is not None:
@@ -167,7 +185,11 @@ class Handover:
         self._leave_if_sealed()
 
     def _step_of(self, core: Core, ready: Ready) -> Step:
-        """Convert a ``Ready`` into a ``Step``, renumbering its write to span all epochs."""
+        """Convert the core's output into a ``Step`` for the driver.
+
+        Each core numbers its writes from 1, so the write is renumbered to continue the node's own
+        sequence.
+        """
         write = ready.write
         if write is not None:
             self._outbox.seq = seq = self._base + write.seq
@@ -236,11 +258,14 @@ class Handover:
         return Step(entries=self._hand_out(), reads=self._requests.take_reads(self.handed))
 
     def _hand_out(self) -> tuple[Entry, ...]:
-        """Return the newly committed entries, ending at the current epoch's Seal at the latest."""
+        """Return the newly committed entries, and mark them as delivered to the driver.
+
+        If the last entry is the Seal that ends the current epoch, also record the next epoch.
+        """
         entries = tuple(self.slice(self.handed + 1, self.commit))
         epoch = self.known.started
-        # A node that is catching up to a later epoch has only committed entries, so it can ignore
-        # the intermediate Seals.
+        # Look for the Seal entry that ends the current epoch. A node that is already catching up to
+        # a later epoch skips this check, because it moves directly to that epoch.
         if epoch is not None and self.known.coming is None:
             for entry in entries:
                 if entry.kind == KIND_SEAL and entry.ballot.epoch == epoch.number:
@@ -255,7 +280,10 @@ class Handover:
         return entries
 
     def _maybe_release(self, epoch: Epoch) -> None:
-        """Release the epoch once one of its entries is committed, or if nothing precedes it."""
+        """Mark the earlier epochs as no longer needed once an entry of ``epoch`` is committed.
+
+        An epoch that starts at index 1 has no earlier entries, so it is marked immediately.
+        """
         if self.handed >= epoch.first or epoch.first == 1:
             self.release(epoch.number)
 
@@ -266,7 +294,7 @@ class Handover:
             self._outbox.status_is_due = True
 
     def _leave_if_sealed(self) -> None:
-        """Leave the epoch if its Seal has been delivered."""
+        """Move to the next epoch if the last entry of the current epoch has been delivered."""
         if self._sealed_by is not None:
             epoch, self._sealed_by = self._sealed_by, None
             if epoch.number > self.known.number:
@@ -283,10 +311,11 @@ class Handover:
             self._leave_for(epoch)
 
     def _waits_for_seal(self, epoch: Epoch) -> bool:
-        """Return True if this node should stay until the external log delivers the Seal.
+        """Return True if this node should delay its move to ``epoch``, which a peer has announced.
 
-        Staying is safe as long as the node has not started the next epoch. With an external log,
-        only the Seal reveals the outcome of the writes that are still in flight.
+        With an external log, the outcome of the writes in flight is known only once the Seal entry
+        that ends the current epoch arrives. The node therefore waits up to ``SEAL_TIMEOUT`` for
+        that entry. Waiting is safe because the node has not started the next epoch yet.
         """
         started = self.known.started
         if started is None or epoch.number != started.number + 1:
@@ -305,7 +334,7 @@ class Handover:
         )
 
     def tick(self) -> None:
-        """Stop waiting for the Seal and leave the epoch without it."""
+        """Stop waiting for the current epoch's last entry, and move to the announced epoch."""
         if self._awaited is not None:
             self.learn(self._awaited)
 
@@ -327,7 +356,7 @@ class Handover:
             self._outbox.step(self._step_of(core, ready))
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
-        self._sealed_by = None  # The target epoch is at least as new.
+        self._sealed_by = None  # Not needed, because the node is already leaving this epoch.
         status = core.status
         entries = core.entries(self.snap.index + 1, status.last)
         self.learner_log = LearnerLog(
@@ -379,7 +408,11 @@ class Handover:
         self._propose_opening_entry(core)
 
     def _propose_opening_entry(self, core: Core) -> None:
-        """If this node leads an empty epoch, propose an empty entry to release the epoch."""
+        """Propose an empty entry if this node is the leader of an epoch that has no entries yet.
+
+        Committing that entry proves that a quorum of the new members has the whole log, so that
+        former members can shut down.
+        """
         epoch, status = self.known.started, core.status
         assert epoch is not None
         is_empty = status.last < epoch.first and epoch.number > self.known.released
@@ -389,7 +422,7 @@ class Handover:
     # The learner log
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Append fetched entries, moving to the next epoch whenever they cross a Seal."""
+        """Append entries fetched from a peer, and move to the next epoch whenever an epoch ends."""
         while entries and (learner_log := self.learner_log) is not None:
             count = count_before(entries, self.known.started, self.known.coming)
             part, entries = entries[:count], entries[count:]
@@ -398,7 +431,10 @@ class Handover:
             self._log_grew(learner_log)
 
     def install(self, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
-        """Install a peer's locally stored snapshot. ``epoch`` is stored in the snapshot."""
+        """Install a snapshot that was received from node ``src`` and saved to the local disk.
+
+        ``epoch`` is the epoch recorded in the snapshot.
+        """
         self.known.validate_lineage(epoch)
         if snap.index >= epoch.first:
             self.release(epoch.number)

@@ -21,7 +21,8 @@ class KnownEpochs:
         self.coming: Epoch | None = None
         """A newer epoch that this node cannot start until it has fetched the earlier entries."""
         self.released = 0
-        """The number of the newest epoch known to be released."""
+        """The number of the newest epoch that no longer depends on the members of earlier epochs.
+        """
         for epoch in (started, left):
             if epoch is not None:
                 self.validate_lineage(epoch)

@@ -13,7 +13,7 @@ from waypost.errors import CorruptData
 
 
 class LearnerLog:
-    """The log of a node without a core."""
+    """The log of a non-voting node, which copies committed entries from its peers."""
 
     def __init__(
         self,
@@ -25,7 +25,8 @@ class LearnerLog:
         self.snap = snap
         self.entries = list(entries)
         self._faulty: set[Index] = {index for index in faulty if index > snap.index}
-        # An unreadable entry cannot be applied, so the log is fetched again from that index.
+        # An unreadable entry cannot be applied. Lower the commit index to just before the first
+        # such entry, so that it is fetched again.
         self.commit = max(snap.index, min([commit, *(index - 1 for index in self._faulty)]))
         assert self.commit <= self.last, (
             f"Commit index {self.commit} is beyond the last entry {self.last}."
@@ -59,8 +60,8 @@ class LearnerLog:
     def holds_up_to(self, epoch: Epoch) -> bool:
         """Return True if all entries before ``epoch`` are present and readable.
 
-        The last of these entries must match by ballot as well as by index. It is a Seal, unless the
-        epoch was forced after a loss of quorum.
+        The last of these entries must have the ballot recorded in ``epoch``. That entry is the Seal
+        that ended the previous epoch, unless an operator forced ``epoch`` after a loss of quorum.
         """
         last = epoch.first - 1
         if last <= self.snap.index:
@@ -112,7 +113,10 @@ class LearnerLog:
         self._faulty = {index for index in self._faulty if index < start}
 
     def install(self, snap: SnapshotMeta) -> Index | None:
-        """Install a newer snapshot. Return the index at which to truncate on disk, or None."""
+        """Install a newer snapshot.
+
+        Return the index at which to truncate the on-disk log, or None if no truncation is needed.
+        """
         assert snap.index > self.commit, f"Index {snap.index} is already committed."
         begin, first = self.snap.index, self.commit + 1
         cut = None
@@ -141,7 +145,10 @@ class LearnerLog:
         self.snap = snap
 
     def end_before(self, first: Index) -> Index | None:
-        """Commit the entries before ``first`` and drop the rest. Return the truncation index."""
+        """Mark the entries before index ``first`` as committed, and remove all later entries.
+
+        Return the index at which to truncate the on-disk log, or None if nothing was removed.
+        """
         start = max(first, self.snap.index + 1)
         cut = start if self.last >= start else None
         if cut is not None:

@@ -78,7 +78,11 @@ class Member:
         random: Callable[[], float],
         settings: Settings,
     ) -> None:
-        """Create a member. ``applied`` is the state machine's index: ``boot.snap.index`` or 0."""
+        """Create a member from the state recovered from disk.
+
+        ``applied`` is the last index that the state machine has applied, which is either
+        ``boot.snap.index`` or 0.
+        """
         assert me > 0, "A node id must be positive."
         self._me = me
         self._lineage = lineage
@@ -102,7 +106,8 @@ class Member:
             lineage, settings.election, random, self._outbox, self._requests
         )
         self._acted_on = (0, False)
-        """The newest epoch number at the last ``_follow_up``, and whether a core was running."""
+        """The epoch number that ``_follow_up`` last handled, and whether a core was running then.
+        """
         self._is_retired = False
         self._living = LivePeers(2 * settings.election)
         self._log.boot(now, boot)
@@ -186,7 +191,10 @@ class Member:
             self._log.core.peer_ended(now, nid)
 
     def append(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Propose a batch, after any pending Seal. The result is reported in ``Step.done``."""
+        """Propose a batch. The result is reported in ``Step.done``.
+
+        During an epoch change, the batch is held back and proposed in the next epoch.
+        """
         self._set_time(now)
         core = self._log.core
         self._requests.append(
@@ -212,10 +220,10 @@ class Member:
         settings: Mapping[str, str],
         request_id: RequestId,
     ) -> None:
-        """Seal this epoch and start the next with the given engine and members.
+        """End the current epoch and start a new epoch with the given engine and members.
 
-        The result is reported in ``Step.done``. This raises ``Invalid`` if the new epoch could
-        never work, and ``Unavailable`` if it cannot work yet.
+        The result is reported in ``Step.done``. Raise ``Invalid`` if the configuration is invalid,
+        and ``Unavailable`` if the cluster is not ready for the change yet.
         """
         self._set_time(now)
         core, epoch = self._log.core, self._known.started
@@ -245,7 +253,7 @@ class Member:
             self._log.core.transfer(now, to)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Report whether the disk has free space. A full disk only blocks proposals."""
+        """Report whether the disk has free space. While it is full, new proposals are rejected."""
         self._log.has_space = ok
         if self._log.core is not None:
             self._log.core.set_disk_space(ok)
@@ -343,7 +351,11 @@ class Member:
         return outbox.last_step(self.status, is_retired=is_retired)
 
     def _follow_up(self) -> None:
-        """Serve learners and update announcing and fetching after a log or epoch change."""
+        """Update the background activities after the log or the epoch has changed.
+
+        This sends new entries to learners, and starts or stops epoch announcements and fetching
+        from peers.
+        """
         if self._source.is_due:
             self._serve_learners()
         known, has_core = self._known, self._log.core is not None
@@ -401,7 +413,10 @@ class Member:
         self._log.receive(src, number, message.message)
 
     def _compare_epochs(self, src: Nid, number: int) -> None:
-        """Request or announce the newest epoch if the peer's epoch ``number`` differs."""
+        """Compare a peer's epoch ``number`` with this node's newest epoch.
+
+        Request the peer's epoch if it is newer, or send this node's epoch if the peer is behind.
+        """
         known = self._known.number
         if number > known:
             if not self._log.knows_epoch(number):

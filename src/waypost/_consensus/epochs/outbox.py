@@ -45,14 +45,18 @@ class Outbox:
     # Holding back the messages of a new epoch
 
     def close_gate(self) -> None:
-        """Hold back the core's messages until the last write is durable."""
+        """Hold back the core's messages until all writes queued so far are durable."""
         self._gate = self.seq
         self._gated.clear()
 
     def pass_gate(
         self, messages: tuple[tuple[Nid, InEpoch], ...]
     ) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Return the core's messages if the gate is open. Otherwise, hold them back."""
+        """Return the messages if they may be sent now.
+
+        If the writes before the last ``close_gate`` call are not durable yet, queue the messages
+        and return an empty tuple.
+        """
         if self.durable_seq >= self._gate:
             return messages
         self._gated += messages

@@ -1,12 +1,10 @@
-"""The log replication messages that nodes exchange.
+"""This module defines the log replication messages that nodes exchange.
 
-    InEpoch      a message between the cores of two members of one epoch
-    EpochKnown   the sender's newest epoch, which is valid regardless of the sender
-    EpochRequest     a request for ``EpochKnown``
-    Fetch        a learner's request for committed entries
-    Fetched      the response, sent as soon as there are new entries
-    ReadIndexRequest     a learner's request for a read index
-    IndexAt      the response
+* ``InEpoch`` wraps a Raft or Paxos message between two members of one epoch.
+* ``EpochKnown`` announces the sender's newest epoch, and ``EpochRequest`` requests it.
+* ``Fetch`` is a learner's request for committed entries. The response, ``Fetched``, is sent as soon
+  as there are new entries.
+* ``ReadIndexRequest`` is a learner's request for a read index, and ``IndexAt`` is the response.
 
 Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
 Because messages may be lost, duplicated or reordered, they only report facts that are durable and
@@ -26,9 +24,10 @@ class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     lineage: int
     message: CoreMessage
     epoch: Epoch | None = None
-    """The full epoch, attached until the receiver has sent a message in it.
+    """The definition of the epoch, included until the sender gets a message from the receiver.
 
-    This lets a node that has not seen the epoch start it and handle the message in one step.
+    A receiver that has not seen the epoch yet can then join it and handle the message without
+    another round trip.
     """
 
 
@@ -60,9 +59,9 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     has_voted: bool
     """True if the sender may have been a member. A former member cannot rejoin with the same id."""
     epoch: Epoch | None = None
-    """The epoch that the sender is waiting to start.
+    """The epoch that the sender is waiting to start, if any.
 
-    It proves to a member of the old epoch that the Seal was committed.
+    A receiver that is still in the previous epoch learns from this field that its epoch has ended.
     """
 
 
@@ -79,7 +78,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     echo: Ns
     """``Fetch.sent`` from the latest request. The response was created after that time."""
     age: Ns
-    """The maximum age of ``commit`` when this message was sent, or -1 if unknown."""
+    """An upper bound on how stale ``commit`` was when this message was sent, or -1 if unknown."""
     released: bool
 
 
@@ -105,7 +104,7 @@ _decoder: msgspec.msgpack.Decoder[PeerMessage] = msgspec.msgpack.Decoder(PeerMes
 
 
 def encode_message(message: PeerMessage) -> bytes:
-    """Encode a message."""
+    """Encode a peer message as MessagePack."""
     return _encoder.encode(message)
 
 

@@ -10,11 +10,18 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import IndexAt
 
 HELD_BYTES_MAX = 16 << 20
-"""Bounds the memory for held-back batches. It matches a core's limit for uncommitted payloads."""
+"""The maximum total size of the batches that are held back during an epoch change.
+
+It equals a core's default limit for uncommitted payloads, so that the next core can accept all of
+them.
+"""
 OPENING_ENTRY: RequestId = -1
-"""The request id of an epoch's empty first entry. Committing that entry releases the epoch."""
+"""The request id of the empty entry that a leader appends at the start of an epoch."""
 _FIRST_REMOTE: RequestId = 1 << 62
-"""Request ids above this value are reads on behalf of learners. Local ids never get this high."""
+"""The start of the id range for reads made on behalf of learners.
+
+The value is high enough that local request ids never reach it.
+"""
 
 
 class PendingRequests:
@@ -26,7 +33,7 @@ class PendingRequests:
         self._outbox = outbox
         self._proposed: dict[RequestId, None] = {}
         self._reading: dict[RequestId, None] = {}
-        self._confirmed: list[tuple[RequestId, Index]] = []  # Waiting for their index to apply.
+        self._confirmed: list[tuple[RequestId, Index]] = []  # Reads whose index is not applied yet.
         self._remote: dict[RequestId, tuple[Nid, int]] = {}
         self._last_remote = _FIRST_REMOTE
         self._seal: RequestId | None = None
@@ -35,18 +42,21 @@ class PendingRequests:
 
     @property
     def is_sealing(self) -> bool:
-        """True while a Seal proposed by this node is pending."""
+        """True while this node's proposal to end the epoch is pending."""
         return self._seal is not None
 
     @property
     def has_confirmed(self) -> bool:
-        """True if confirmed reads are waiting for their index to be delivered."""
+        """True if any confirmed read is still waiting for the log to be applied up to its index."""
         return bool(self._confirmed)
 
     def append(
         self, core: Core | None, now: Ns, payload: bytes, request_id: RequestId, hint: Nid
     ) -> None:
-        """Propose a batch, hold it back while a Seal is pending, or reject it."""
+        """Propose a batch, or hold it back if an epoch change is in progress.
+
+        The batch is rejected if this node has no core or too much data is already held back.
+        """
         if core is None:
             self._outbox.done.append(Done(request_id, "refused", 0, hint))
         elif self._seal is None:
@@ -59,7 +69,7 @@ class PendingRequests:
             self._held_bytes += len(payload)
 
     def seal(self, core: Core, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Propose the Seal and start holding back new batches."""
+        """Propose the Seal entry that ends the epoch, and start holding back new batches."""
         self._seal = request_id
         self._proposed[request_id] = None
         core.seal(now, payload, request_id)
@@ -97,7 +107,10 @@ class PendingRequests:
         return tuple(ours)
 
     def confirmed(self, reads: tuple[tuple[RequestId, Index], ...]) -> None:
-        """Record the reads that the core has confirmed, and respond to learners' reads."""
+        """Record the reads that the core has confirmed.
+
+        If a read was made on behalf of a learner, send the read index to that learner.
+        """
         for request_id, index in reads:
             del self._reading[request_id]
             if request_id in self._remote:
@@ -111,7 +124,10 @@ class PendingRequests:
         self._confirmed.append((request_id, index))
 
     def failed(self, reads: tuple[RequestId, ...]) -> tuple[RequestId, ...]:
-        """Return the local reads among the failed ``reads``, and reject the learners' reads."""
+        """Handle reads that the core could not confirm, and return the ids of the local reads.
+
+        If a read was made on behalf of a learner, send a rejection to that learner.
+        """
         ours: list[RequestId] = []
         for request_id in reads:
             del self._reading[request_id]
@@ -134,7 +150,11 @@ class PendingRequests:
     # Epoch changes
 
     def enter_epoch(self, core: Core | None, now: Ns, hint: Nid) -> None:
-        """Carry pending requests into the next epoch. ``core`` is None if none is running."""
+        """Handle the pending requests when this node moves to a new epoch.
+
+        Proposals in flight are reported with an unknown outcome. Reads and held-back batches are
+        passed to the new ``core``, or fail if ``core`` is None.
+        """
         self._outbox.done += [Done(request_id, "unknown") for request_id in self._proposed]
         self._proposed.clear()
         if core is None:
@@ -145,7 +165,7 @@ class PendingRequests:
         self._release_held(core, now, hint)
 
     def _release_held(self, core: Core | None, now: Ns, hint: Nid) -> None:
-        """Propose or reject the batches that were held back while a Seal was pending."""
+        """Propose or reject the batches that were held back during an epoch change."""
         held, self._held = self._held, []
         self._held_bytes = 0
         self._seal = None

@@ -13,9 +13,10 @@ from waypost._consensus.epochs.peer_messages import ReadIndexRequest
 from waypost._consensus.epochs.pending_requests import PendingRequests
 
 TIMEOUT_ELECTIONS = 2
-"""The request timeout, in election timeouts.
+"""The timeout of a read index request, as a multiple of the election timeout.
 
-It outlasts the 1.5 timeouts after which a leader without a quorum steps down and rejects the read.
+A leader without a quorum steps down and rejects its reads after 1.5 election timeouts, so this
+value leaves time for the rejection to arrive.
 """
 
 

@@ -14,10 +14,10 @@ from waypost._consensus.epochs.known_epochs import KnownEpochs
 from waypost.errors import Invalid, Unavailable
 
 WINDOW_ENTRIES = 1024
-"""How many entries a new member may lag behind.
+"""The maximum number of entries by which a node may lag and still be added as a member.
 
-Some lag is unavoidable under load, and the member fetches the rest while the Seal is being
-committed.
+Some lag is unavoidable under load. The node fetches the remaining entries while the membership
+change is being committed.
 """
 LOCAL_ENGINE = "local"
 MEMBERS_MAX = 9
@@ -107,13 +107,14 @@ def require_ready_majority(
         if nid == me:
             ready += 1
         elif nid in epoch.members:
-            # A member with no acknowledged entry has either not responded in this ballot or cannot
-            # vote because its disk may have lost a promise.
+            # Count an existing member only if it has acknowledged at least one entry. Otherwise, it
+            # has either not responded to this leader yet, or cannot vote because its disk has lost
+            # data.
             ready += nid in living and matches.get(nid, 0) >= max(floor, min(last, 1))
         elif (
             (learner := learners.get(nid)) is None
             or nid not in living
-            or learner.number < epoch.number  # The node may have voted since this report.
+            or learner.number < epoch.number  # The learner's last report is from an earlier epoch.
         ):
             raise Unavailable(
                 f"The new member {shown} does not follow the log yet. Start it and let it catch up."

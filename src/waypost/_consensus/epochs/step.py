@@ -20,9 +20,9 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.peer_messages import PeerMessage
 
 RESPOND_FIRST_BYTES: Final = 4 << 10
-"""Entries up to this total size are applied before messages are sent.
+"""The maximum total size of entries that are applied before a step's messages are sent.
 
-The limit is small so that applying them barely delays the messages.
+The limit is small so that applying the entries barely delays the messages.
 """
 
 
@@ -43,14 +43,15 @@ class MemberStatus(msgspec.Struct, frozen=True, gc=False):
     commit: Index
     applied: Index
     fresh: Ns
-    """The local state includes everything that was committed at this local time.
+    """The local time as of which this node's state is known to be up to date.
 
-    The value is ``FOREVER`` if the state is always current, and 0 if it has never been current.
+    The value is ``FOREVER`` if the state is always up to date, and 0 if it has never been
+    confirmed.
     """
     matches: tuple[tuple[Nid, Index], ...]
     """The last known log index of each other member and learner."""
     peers: dict[Nid, Peer]
-    """The nodes that this node contacts on its own initiative, with their addresses."""
+    """The nodes to which this node opens connections, with their addresses."""
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
@@ -73,18 +74,18 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """The nodes that need the latest snapshot. The driver calls ``snapshot_sent`` for each."""
     restore: SnapshotMeta | None = None
-    """A staged snapshot that must replace the state machine before any more entries are applied."""
+    """A received snapshot that the driver must load before it applies any more entries."""
     status: MemberStatus | None = None
-    """The new status if the role, leader, epoch or release changed, but not for index changes."""
+    """The new status, or None if it is unchanged or only the log indexes have advanced."""
     retired: bool = False
     """True if this node has been removed, is no longer needed and may stop."""
 
     @property
     def responds_first(self) -> bool:
-        """True if the driver should apply entries and respond to clients before sending.
+        """True if the driver should apply entries and respond to clients before it sends to peers.
 
-        Applying a few small entries is fast, and a client is waiting for the response. Peers can
-        learn about the commit slightly later.
+        Applying a few small entries is fast, and a client is waiting for the response. Notifying
+        the peers of the commit is less urgent.
         """
         size = sum(len(entry.frame) for entry in self.entries)
         return self.write is None and 0 < size <= RESPOND_FIRST_BYTES

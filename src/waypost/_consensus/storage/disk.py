@@ -28,11 +28,13 @@ File = int
 """The handle of an open file."""
 
 LOCK_NAME = "lock"
-_BUFFERS_MAX = 1024  # IOV_MAX of Linux and macOS
+_BUFFERS_MAX = 1024  # The most buffers that one pwritev call accepts (IOV_MAX on Linux and macOS).
 _ZEROS = bytes(1 << 20)
 _RESERVE = 16
-"""The number of file descriptors reserved for storage, because client connections may use up all
-others. Storage keeps only a few files open at a time.
+"""The number of file descriptors reserved for storage.
+
+Without a reserve, client connections could use up all descriptors. A small number is enough,
+because only a few storage files are open at a time.
 """
 _FULLFSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 
@@ -102,7 +104,7 @@ class RealDisk:
                 self._reserve.append(os.dup(self._dir))
 
     def _with_a_file(self, work: Callable[[], _T]) -> _T:
-        """Call ``work``, freeing a reserved file descriptor and retrying if none is available."""
+        """Call ``work``. If file descriptors run out, free a reserved descriptor and retry."""
         while True:
             try:
                 return work()
@@ -112,7 +114,7 @@ class RealDisk:
                 os.close(self._reserve.pop())
 
     def shut(self) -> None:
-        """Close the directory and release its lock, as a process exit also would."""
+        """Close the directory and release its lock."""
         while self._reserve:
             os.close(self._reserve.pop())
         os.close(self._lock)
@@ -125,7 +127,7 @@ class RealDisk:
         return sorted(name for name in names if name != LOCK_NAME)
 
     def create(self, name: str, size: int) -> File:
-        """Create a file and reserve its space.  If that fails, no file is left behind."""
+        """Create a file and preallocate its space. If that fails, no file is left behind."""
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         file = self._with_a_file(lambda: os.open(name, flags, 0o600, dir_fd=self._dir))
         try:

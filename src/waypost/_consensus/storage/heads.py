@@ -28,7 +28,10 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     number: int
     """The segment's sequence number, which increases with every new segment."""
     segment: int
-    """A random id that every batch header repeats, so that stale data is never accepted."""
+    """A random id that is repeated in every batch header of this segment.
+
+    It prevents leftover data from another file from being mistaken for a batch.
+    """
     first: Index
     """The index that follows the last entry of the previous segment."""
     chain: int
@@ -41,7 +44,7 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     previous_end: int
     """The number of durable bytes in the previous segment."""
     durable_end: int
-    """The number of bytes that were durable when this segment was renamed into place."""
+    """The number of bytes that were already durable when the file received its final name."""
 
 
 def encode_head(head: SegmentHead) -> bytes:

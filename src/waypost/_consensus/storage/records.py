@@ -38,10 +38,12 @@ from waypost._consensus.core.entry import (
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 
 SECTOR = 512
-"""The smallest sector size of common disks, and so the unit in which writes may be torn."""
+"""The smallest sector size of common disks. A crash can interrupt a write at any sector boundary.
+"""
 BODY_START = 2 * SECTOR
 """The offset of the first batch in a segment."""
 BATCH_HEADER_BYTES = 56
+"""The size of a batch header, which is fixed by the file format (see ``_BATCH``)."""
 
 KIND_HARD = LOCAL_KINDS
 KIND_TRUNCATE = LOCAL_KINDS + 1
@@ -55,7 +57,7 @@ _SUSPECT = 1
 FILLER = memoryview(b"\xa5" * SECTOR)
 _FILLER_BYTES = bytes(FILLER)
 
-_BATCH_MAGIC = 0x48425057  # "WPBH"
+_BATCH_MAGIC = 0x48425057  # The ASCII bytes "WPBH" in little-endian order.
 _BATCH = struct.Struct("<IIQQIIQQII")
 _BATCH_TAIL = struct.Struct("<QQIIQQII")
 _ACCEPTED = struct.Struct("<QQII")
@@ -73,7 +75,10 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     """The last index of the log after this batch."""
     frames_crc: int
     notes: int
-    """The number of non-entry frames from the start of the segment to the end of this batch."""
+    """The number of local records (frames other than log entries) in the segment so far.
+
+    The count includes this batch.
+    """
 
     @property
     def body(self) -> int:
@@ -105,7 +110,7 @@ class EpochStarted(msgspec.Struct, frozen=True, gc=False):
 
 
 class EpochLeft(msgspec.Struct, frozen=True, gc=False):
-    """A record that this node has left its epoch for ``epoch`` but has not started it yet."""
+    """A record that this node has left its previous epoch but has not started ``epoch`` yet."""
 
     epoch: Epoch
 
@@ -149,7 +154,7 @@ class Gap(msgspec.Struct, frozen=True, gc=False):
 
 
 def padded(offset: int) -> int:
-    """Round up to a whole sector."""
+    """Round ``offset`` up to the next sector boundary."""
     return -(-offset // SECTOR) * SECTOR
 
 
@@ -200,7 +205,7 @@ def frames_crc(frames: Sequence[bytes]) -> int:
 
 
 def encode_hard_state(hard: HardState) -> bytes:
-    """Encode the promises and the commit index."""
+    """Encode the hard state (ballots, commit index and suspect flag) as a frame."""
     accepted = hard.accepted
     payload = _ACCEPTED.pack(accepted.epoch, accepted.round, accepted.node, 0)
     flags = _SUSPECT if hard.suspect else 0
@@ -228,15 +233,15 @@ def encode_started(epoch: Epoch) -> bytes:
 
 
 def encode_left(epoch: Epoch) -> bytes:
-    """Encode a record that this node has left its epoch for ``epoch``."""
+    """Encode a record that this node has left its previous epoch in order to join ``epoch``."""
     return pack(KIND_LEFT, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
 def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
-    """Return the frames and damaged ranges between ``start`` and ``end``.
+    """Return the frames and damaged ranges between offsets ``start`` and ``end``.
 
-    After damage, every 8-byte boundary is checked for the next frame. Trailing filler is not
-    damage.
+    After a damaged range, the scan looks for the next frame header at every 8-byte boundary. The
+    padding at the end of a batch is not reported as damage.
     """
     parts: list[Frame | Gap] = []
     at = start
@@ -301,7 +306,7 @@ def _epoch_record(kind: int, payload: bytes) -> Record | None:
     try:
         epoch = decode_epoch(payload)
     except msgspec.MsgspecError:
-        return None  # The checksum is valid, so a newer version or a bug wrote this record.
+        return None  # The checksum is valid, so a newer version may have written the record.
     return EpochStarted(epoch) if kind == KIND_EPOCH else EpochLeft(epoch)
 
 

@@ -109,7 +109,11 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
 
 
 def _durable_end(segment: Segment, at: int) -> int:
-    """Return the offset up to which the segment was durable, using the headers from ``at`` on."""
+    """Return the offset up to which the segment is known to have been durable.
+
+    For the newest segment, this is the highest value recorded in the segment header or in any batch
+    header from offset ``at`` onward.
+    """
     if segment.end is not None:
         return segment.end
     durable_end = segment.head.durable_end
@@ -121,7 +125,11 @@ def _durable_end(segment: Segment, at: int) -> int:
 
 
 def _body(data: bytes, header: BatchHeader) -> list[Frame | Gap]:
-    """Return the frames of a batch, or a single gap if they do not match the header."""
+    """Return the frames of a batch.
+
+    If the frames do not match the count and checksum in the batch header, return one ``Gap`` that
+    covers the whole batch.
+    """
     parts = body_at(data, header.body, header.body + header.body_bytes)
     crcs = [data[part.offset : part.offset + 4] for part in parts if isinstance(part, Frame)]
     if len(crcs) == len(parts) and (
@@ -132,7 +140,10 @@ def _body(data: bytes, header: BatchHeader) -> list[Frame | Gap]:
 
 
 def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> int:
-    """Apply the frames of a durable batch with a damaged header; return where to continue."""
+    """Replay the readable frames of a durable batch whose header is damaged.
+
+    Return the offset at which the replay should continue.
+    """
     following = next_batch(segment.data, at + SECTOR, segment.head.segment)
     end = durable_end if following is None else min(following.offset, durable_end)
     parts = body_at(segment.data.ljust(end, b"\0"), at + BATCH_HEADER_BYTES, end)
@@ -142,7 +153,11 @@ def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> i
 
 
 def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
-    """Classify the data after the last valid batch as empty, torn or suspect."""
+    """Check the bytes after the last valid batch, and record any damage in ``log``.
+
+    Unused space and an interrupted write are harmless. Any other data means that acknowledged
+    writes may be lost.
+    """
     if not sector_is_missing(segment.data, at, at + SECTOR):
         what = "The data is neither a batch nor a torn write, so acknowledged writes may be lost"
         log.suspicion = Damage(segment.file, at, what)
@@ -153,7 +168,10 @@ def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
 def _judge_tail(
     log: ReplayedLog, segment: Segment, header: BatchHeader, damaged: list[tuple[int, int]]
 ) -> None:
-    """Decide whether a damaged batch that may not have been durable is torn or suspect."""
+    """Check whether an interrupted write explains the damage in a batch at the end of the log.
+
+    If so, the batch is discarded. Otherwise, record that acknowledged writes may be lost.
+    """
 
     if any(sector_is_missing(segment.data, start, end) for start, end in damaged):
         log.notes.append(Damage(segment.file, header.offset, "A torn batch was discarded"))

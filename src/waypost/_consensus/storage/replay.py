@@ -49,7 +49,10 @@ class Damage(msgspec.Struct, frozen=True):
 
 
 class _DoubtfulEntries(msgspec.Struct, frozen=True):
-    """The entries from ``commit + 1`` to ``last``, which lost frames may have replaced."""
+    """The entries from ``commit + 1`` to ``last``, which may be outdated.
+
+    An unreadable part of the file may have contained a record that truncated or replaced them.
+    """
 
     commit: Index
     last: Index
@@ -74,15 +77,18 @@ class ReplayedLog:
         self.low: Index = 1
         """The lowest index that the newest segment has changed."""
         self.is_restarted = False
-        """True if the newest segment restarts the log, which makes older segments irrelevant."""
-        self._chain = 0  # The checksum of the entry before first, or 0 if unknown.
-        self._notes_seen = 0  # Non-entry frames in the newest segment.
-        self._lost_bytes = 0  # Unreadable bytes since the last known index.
+        """True if the newest segment discards all entries of the older segments.
+        """
+        self._chain = 0  # The checksum of entry self.first - 1, or 0 if unknown.
+        self._notes_seen = 0  # The number of non-entry frames in the newest segment.
+        self._lost_bytes = 0  # The number of unreadable bytes since the last intact batch header.
         self._lost_at: Damage | None = None  # The location of the latest unreadable bytes.
         self._replaced: _DoubtfulEntries | None = None
-        self._promises_lost: Damage | None = None  # Unreadable frames may hide a hard state.
-        self._promises_damaged: Damage | None = None  # A hard state's payload is corrupt.
-        self._epoch_lost: Damage | None = None  # Unreadable frames may hide an epoch start.
+        # Unreadable bytes that may have contained a hard state record.
+        self._promises_lost: Damage | None = None
+        self._promises_damaged: Damage | None = None  # A hard state record with a corrupt payload.
+        # Unreadable bytes that may have recorded the start of an epoch.
+        self._epoch_lost: Damage | None = None
         self._epoch_damaged: Damage | None = None
 
     @property
@@ -147,7 +153,7 @@ class ReplayedLog:
             self._lost_bytes = 0
 
     def finish(self) -> None:
-        """Finish the replay, marking unverified data as faulty or suspect."""
+        """Finish the replay, and record which entries or hard state may have been lost."""
         self._distrust()
         lost = self._promises_lost or self._promises_damaged
         if lost is not None and self.suspicion is None:
@@ -180,7 +186,9 @@ class ReplayedLog:
             case HardState() as hard:
                 self.hard = hard
                 if hard.promised.epoch <= self._epoch_number:
-                    self._epoch_lost = None  # Starting a newer epoch would have raised the promise.
+                    # The promised ballot is not from a newer epoch, so the unreadable bytes cannot
+                    # have recorded the start of one.
+                    self._epoch_lost = None
                 self._promises_lost = self._promises_damaged = None
             case EpochStarted(epoch):
                 self.epoch = epoch
@@ -190,7 +198,7 @@ class ReplayedLog:
             case None if frame.header.kind == KIND_EPOCH:
                 self._epoch_damaged = where
             case None if frame.header.kind == KIND_LEFT:
-                pass  # This is harmless, because the epoch's members will announce it again.
+                pass  # Losing this record is harmless, because peers announce the epoch again.
             case None:
                 self._promises_damaged = where
 
@@ -209,13 +217,17 @@ class ReplayedLog:
         self.entries.append(entry)
 
     def _settle(self, last: Index, where: Damage) -> None:
-        """Truncate or pad the log so that it ends at ``last``, as the lost frames implied."""
+        """Adjust the log so that it ends at index ``last``.
+
+        Extra entries are removed. Missing entries are replaced by placeholders and marked as
+        faulty.
+        """
         if self.last > last:
             self._truncate(last + 1)
         missing = last - self.last
         if missing > self._lost_bytes // HEADER_BYTES:
-            # The lost bytes are too few to hold that many entries, so they must have held the
-            # marker of a newer snapshot.
+            # The unreadable bytes are too few to have contained all missing entries. They must have
+            # contained a snapshot record that moved the log forward.
             self._restart(last + 1, 0)
             return
         for index in range(self.last + 1, last + 1):
@@ -223,11 +235,11 @@ class ReplayedLog:
             self.faulty[index] = self._lost_at or where
 
     def _doubt_above_commit(self, last: Index, where: Damage) -> _DoubtfulEntries:
-        """Return the range of uncommitted entries that lost frames may have replaced."""
+        """Return the range of uncommitted entries that unreadable frames may have replaced."""
         return _DoubtfulEntries(max(self.hard.commit, self.mark.index), last, where)
 
     def _distrust(self) -> None:
-        """Mark the doubtful entries as faulty, because they could not be verified."""
+        """Mark the entries that unreadable frames may have replaced as faulty."""
         if self._replaced is None:
             return
         commit, last, where = self._replaced.commit, self._replaced.last, self._replaced.where
@@ -260,12 +272,12 @@ class ReplayedLog:
             self.faulty = {i: why for i, why in self.faulty.items() if first <= i <= last}
 
     def cut(self, start: Index) -> None:
-        """Drop the entries from ``start`` onward and clear the suspicion of data loss."""
+        """Drop the entries from ``start`` onward, and clear the record of possible data loss."""
         self._truncate(start)
         self.suspicion = None
 
     def restart_after(self, snap: SnapshotMeta) -> None:
-        """Discard all entries and restart the log after ``snap``."""
+        """Discard all entries, so that the log continues directly after ``snap``."""
         self._restart(snap.index + 1, snap.chain)
 
 

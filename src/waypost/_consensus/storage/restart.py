@@ -94,7 +94,7 @@ def recover_directory(
         what = f"Entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
         doubts.append(Damage(chain[0], 0, what))
     if doubts and not accept_data_loss:
-        raise _refusal(doubts[0], snap.index + 1)  # Even peers cannot repair this.
+        raise _refusal(doubts[0], snap.index + 1)  # This damage cannot be repaired from peers.
 
     doubts += _join(log, snap, newest, has_peers=has_peers)
     if log.suspicion is not None:
@@ -118,7 +118,8 @@ def recover_directory(
         raise _refusal(doubts[0], reach + 1)
 
     log.hard = HardState(
-        # Promises never decrease, so headers of stale segments still count.
+        # Use the highest promised ballot from any segment header, even an obsolete one, because a
+        # promise must never be withdrawn.
         max([log.hard.promised, *(head.hard.promised for head in heads.values())]),
         log.hard.accepted,
         min(max(log.hard.commit, snap.index), reach),
@@ -146,7 +147,10 @@ def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
 
 
 def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[StoredBatch, ...]:
-    """Return the batch of epoch records that starts every segment, if there are any."""
+    """Return a batch that records the current and upcoming epochs, for the start of a segment.
+
+    The result is empty if neither epoch is known.
+    """
     frames: list[bytes] = []
     if epoch is not None:
         frames.append(encode_started(epoch))
@@ -156,7 +160,10 @@ def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[Sto
 
 
 def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
-    """Return the batches that rebuild the log on top of the segments before ``first``."""
+    """Yield batches that reproduce the log changes made in the newest segment.
+
+    ``first`` is the index that follows the last entry of the older segments.
+    """
     frames: list[bytes] = []
     size = notes = 0
     if log.low < first:
@@ -266,8 +273,8 @@ def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -
         what = f"Entry {snap.index} does not match the snapshot"
     if not has_peers:
         doubts.append(Damage(file, 0, what))
-        # With peers, this is expected, because a received snapshot is stored before the log records
-        # it.
+        # A mismatch is only reported on a node without peers. In a cluster, it can result from a
+        # harmless crash after a received snapshot was saved but before the log recorded it.
     log.restart_after(snap)
     return doubts
 

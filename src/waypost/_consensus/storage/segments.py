@@ -32,7 +32,10 @@ from waypost.errors import ReadOnly, StorageFailed
 
 _ZEROS = memoryview(bytes(1 << 20))
 _RESERVE_BYTES = 64 << 10
-"""The free space in a segment created on a nearly full disk. It only has to fit a few writes."""
+"""The free space in the small segment that is created if the disk is nearly full at startup.
+
+It lets the node start and serve reads, so it only has to fit a few writes.
+"""
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -81,7 +84,7 @@ class Segments:
         self._file: File = -1
         self._size = 0
         self._notes = 0  # The number of non-entry frames.
-        self._recorded_end = BODY_START  # The highest durable_end in any header.
+        self._recorded_end = BODY_START  # The highest durable_end value written to a header so far.
         self.end = BODY_START
         self.durable_end = BODY_START
 
@@ -110,7 +113,7 @@ class Segments:
 
     @property
     def needs_mark(self) -> bool:
-        """True if all batches are durable but no header records that yet."""
+        """True if all batches are durable, but no header on disk records this yet."""
         return self._recorded_end < self.durable_end == self.end < self._size
 
     def has_room(self, need: int) -> bool:
@@ -150,9 +153,10 @@ class Segments:
                 self._spare = self._reserve(self._segment_bytes, is_filled=True)
 
     def rotate(self, need: int, basis: LogPosition, batches: Sequence[StoredBatch]) -> None:
-        """Seal the active segment and start a new one with ``batches`` and ``need`` free bytes.
+        """Close the active segment and start a new segment.
 
-        If this raises ``ReadOnly``, nothing has changed.
+        The new segment starts with ``batches`` and has room for at least ``need`` more bytes. If
+        the disk is full, this raises ``ReadOnly`` and changes nothing.
         """
         with self._preparing:
             need += sum(batch.padded_bytes for batch in batches)
@@ -181,7 +185,9 @@ class Segments:
         try:
             spare = self._reserve(max(self._segment_bytes, need))
         except ReadOnly:
-            spare = self._reserve(need + _RESERVE_BYTES)  # Enough to serve the existing data.
+            # The disk is nearly full. Use a small segment, so that the node can still start and
+            # serve reads.
+            spare = self._reserve(need + _RESERVE_BYTES)
         self._begin(spare, basis, number, previous, previous_end, batches)
 
     def _begin(
@@ -230,7 +236,8 @@ class Segments:
             self._disk.sync(file)
             for offset in range(0, size if is_filled else 0, len(_ZEROS)):
                 self._disk.write(file, (_ZEROS[: size - offset],), offset)
-                self._disk.sync(file)  # Sync in chunks to avoid stalling the log's own syncs.
+                # Sync after each chunk, because one large sync would delay log writes.
+                self._disk.sync(file)
         except OSError as error:
             if error.errno not in _NO_ROOM:
                 raise self.failed("preparing a segment", error) from error
@@ -244,7 +251,7 @@ class Segments:
         return _Spare(name, file, size)
 
     def drop_sealed(self, count: int) -> None:
-        """Delete the ``count`` oldest sealed segments."""
+        """Delete the ``count`` oldest completed segments."""
         self.delete(name for name, _ in self.sealed[:count])
         del self.sealed[:count]
 

@@ -41,7 +41,9 @@ _HEADER = struct.Struct("<8sIIQIIQQQIIII")
 _CHUNK = struct.Struct("<II")
 _FOOTER = struct.Struct("<IIQQ32s")
 _SYNC_EVERY_BYTES = 8 << 20
-"""How often a snapshot is synced while it is written, so that it never stalls log syncs for long.
+"""The number of bytes written between syncs of a snapshot file.
+
+Syncing in small steps prevents one large sync from delaying log writes.
 """
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
@@ -184,7 +186,8 @@ class SnapshotWriter:
             self._disk.write(self._file, (_CHUNK.pack(crc, len(chunk)), chunk), self._end)
             self._end += _CHUNK.size + len(chunk)
             if self._end - self._synced >= _SYNC_EVERY_BYTES:
-                # So that a sync of the log never waits for more than this.
+                # Sync periodically, because one large sync at the end would delay log writes on the
+                # same disk.
                 self._disk.sync(self._file)
                 self._synced = self._end
         except OSError as error:
@@ -277,7 +280,7 @@ def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:
 
 
 def chunks_of(disk: Disk, name: str) -> Iterator[bytes]:
-    """Yield the chunks of a snapshot file.  Call ``read_snapshot_info`` first."""
+    """Yield the chunks of a snapshot file. Call ``read_snapshot_info`` first to verify the file."""
     try:
         file = disk.open(name)
         try:

@@ -37,7 +37,7 @@ from waypost._consensus.storage.restart import (
 from waypost._consensus.storage.segments import LogPosition, Segments
 
 SEGMENT_BYTES = 16 << 20
-"""The size of a segment file. It is kept small because startup reads each segment into memory."""
+"""The size of a segment file. It is small because each segment is read into memory at startup."""
 
 
 def random_id() -> int:
@@ -49,7 +49,7 @@ class Wal:
     """A node's write-ahead log."""
 
     def __init__(self, segments: Segments, found: RecoveredDirectory) -> None:
-        """Initialize the log from recovered state. Use ``open`` instead of calling this."""
+        """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
         log = found.log
         self.notes = found.notes
         """Anomalies found during recovery, for the node to log."""
@@ -109,7 +109,7 @@ class Wal:
 
     @property
     def needs_segment(self) -> bool:
-        """True if ``prepare`` is due, because the segment is half full and there is no spare."""
+        """True if the active segment is half full and the next segment is not prepared yet."""
         return self._segments.needs_spare
 
     def write(self, writes: Sequence[Write]) -> Seq:
@@ -175,9 +175,10 @@ class Wal:
         return self._durable_seq
 
     def mark(self) -> None:
-        """Record the durable end of an idle log, without syncing.
+        """Append an empty batch whose header records that all earlier batches are durable.
 
-        This prevents recovery from mistaking damage in earlier batches for a torn write.
+        Call this when the log is idle. Without this record, recovery could mistake corruption in
+        the last batch for an interrupted write and discard the batch.
         """
         segments = self._segments
         segments.check()
@@ -194,8 +195,8 @@ class Wal:
     def drop_below(self, index: Index) -> None:
         """Delete the segments that contain only entries up to ``index``.
 
-        Call this only after a write with a snapshot at or above ``index`` is durable.  Pass
-        ``SnapshotStore.floor`` to keep what an older snapshot needs.
+        The log must already contain a durable record of a snapshot at or above ``index``. Pass
+        ``SnapshotStore.floor``, so that the entries after the older fallback snapshot are retained.
         """
         segments = self._segments
         segments.check()
