@@ -20,7 +20,10 @@ from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly
 
 _MARK_AFTER_SECONDS: Final = 0.05
-"""Idle time before ``Wal.mark`` is called. The delay spares a busy log the extra record."""
+"""How long the log must be idle before ``Wal.mark`` records that all writes are durable.
+
+A busy log does not need this extra record, because each new batch carries the same information.
+"""
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
 """How often to retry while the disk is full.
 
@@ -116,7 +119,7 @@ class DiskThread:
                 return
 
     def _take(self, timeout: float | None) -> list[Write | _Job | None]:
-        """Wait up to ``timeout`` seconds for an item, then return all queued items."""
+        """Wait up to ``timeout`` seconds for an item, then remove and return all queued items."""
         items: list[Write | _Job | None] = []
         with contextlib.suppress(Empty):
             items.append(self._queue.get(timeout=timeout))

@@ -20,12 +20,12 @@ class ExternalLog(Protocol):
 
     @property
     def is_writable(self) -> bool:
-        """Whether the log accepts appends."""
+        """True if the log accepts appends."""
         ...
 
     @property
     def is_busy(self) -> bool:
-        """Whether an append is in flight."""
+        """True while an append is in flight."""
         ...
 
     @property
@@ -49,7 +49,7 @@ class ExternalLog(Protocol):
 
 
 class ExternalLogs(Protocol):
-    """The external logs of a node, which uses at most one at a time."""
+    """Manages a node's connections to external logs. Only one log is in use at a time."""
 
     @property
     def present(self) -> ExternalLog | None:
@@ -57,7 +57,7 @@ class ExternalLogs(Protocol):
         ...
 
     def moved(self, status: MemberStatus) -> None:
-        """Leave the current log if ``status`` belongs to a later epoch."""
+        """Disconnect from the current log if ``status`` shows that a later epoch exists."""
         ...
 
     async def require_private(self, settings: dict[str, str]) -> None:

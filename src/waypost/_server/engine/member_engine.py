@@ -28,9 +28,9 @@ P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
 
 FRESHNESS_CACHE_NS: Final = 1_000_000
-"""How long ``fresh_ns`` is cached, so that reads do not each rebuild the member's status."""
+"""How long ``fresh_ns`` is cached, to avoid rebuilding the member's status for every read."""
 MEMBER: Final = "member"
-"""The role reported by every node on an external log, which has no leader."""
+"""The role that all nodes report when the log is stored externally and there is no leader."""
 
 
 class MemberEngine:
@@ -53,7 +53,7 @@ class MemberEngine:
         time_of_member: "MemberTime",
         external_logs: ExternalLogs | None = None,
     ) -> None:
-        """Set up the engine. ``applied`` is the index of the snapshot in ``sink``, or 0."""
+        """Create the engine. ``applied`` is the index of the snapshot in ``sink``, or 0."""
         self._member = member
         self._me = me
         self._name = name
@@ -110,7 +110,8 @@ class MemberEngine:
         leader = peers.get(status.leader) if external is None else None
         members = {peer.name: peer.address for peer in epoch.members.values()}
         if external is not None and self._storage is None:
-            members = external.live_nodes  # Every live node counts as a member.
+            # Nodes without a disk have no fixed membership, so list all live nodes.
+            members = external.live_nodes
         is_writable = self._writable and (external is None or external.is_writable)
         return EngineStatus(
             engine=epoch.engine,
@@ -131,7 +132,7 @@ class MemberEngine:
 
     @property
     def can_append(self) -> bool:
-        """Whether this node is the leader or uses an external log."""
+        """True if this node is the leader or uses an external log, where any node may append."""
         return self._driver.status.role == "leader"
 
     @property
@@ -151,7 +152,7 @@ class MemberEngine:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a write to the disk or the external log is in flight."""
+        """True while a write to the disk or the external log is in flight."""
         external = self._external
         return self._writes_under_way > 0 if external is None else external.is_busy
 
@@ -162,7 +163,7 @@ class MemberEngine:
 
     @property
     def is_taking_snapshot(self) -> bool:
-        """Whether a snapshot is being written or loaded."""
+        """True while a snapshot is being written or loaded."""
         return self._snapshots.is_writing or self._driver.is_loading
 
     @property
@@ -192,7 +193,7 @@ class MemberEngine:
     async def change(
         self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
     ) -> None:
-        """Start a new epoch, and wait until the Seal that ends the current epoch is committed."""
+        """Start a new epoch with this configuration, and wait until the change is committed."""
         self._last_change -= 1
         request_id = self._last_change
         future: asyncio.Future[None] = self._loop.create_future()
@@ -267,7 +268,7 @@ class MemberEngine:
             self._feed(self._member.peer_connected, nid)
 
     def peer_ended(self, nid: int) -> None:
-        """Handle the apparent exit of the process of node ``nid``."""
+        """Handle a report that the process of node ``nid`` has probably exited."""
         if not self._is_stopping:
             self.trace.peer_ended(nid, self._driver.status)
             self._feed(self._member.peer_ended, nid)
@@ -299,7 +300,8 @@ class MemberEngine:
         except CorruptData as error:
             self.fail(error)
         except WaypostError:
-            self._driver.run(now)  # Only this input was rejected, so finish the earlier work.
+            # The error affects only this input, so run any pending work before re-raising it.
+            self._driver.run(now)
             raise
         except Exception as error:
             self.fail(error)
@@ -331,7 +333,7 @@ class MemberEngine:
 
     def _on_durable(self, seq: int, writes: int) -> None:
         if self._failure is not None:
-            return  # Clients have already received an "outcome unknown" error.
+            return  # The node has failed, and its pending requests have already received errors.
         self._writes_under_way -= writes
         self._feed(self._member.persisted, seq)
 
@@ -361,7 +363,7 @@ class MemberEngine:
         self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
 
     def changed(self, status: MemberStatus) -> None:
-        """Update the peer connections, and let the node submit its waiting writes."""
+        """Update the peer connections after a status change, and notify the node of the change."""
         if self._peers is not None:
             self._peers.want({nid: peer.address for nid, peer in status.peers.items()})
         self._sink.changed()

@@ -7,11 +7,17 @@ from typing import Final
 from waypost._consensus.core.contract import FOREVER
 
 LATE_NS: Final = 5_000_000
-"""An alarm that fires later than this indicates a stall. Normal timer jitter is about 1 ms."""
+"""The delay beyond which a late timer indicates that the process was stalled.
+
+Normal timer jitter is about 1 ms, so it stays below this threshold.
+"""
 
 
 class MemberTime:
-    """The time that was last passed to a consensus member. A new core starts at this time."""
+    """A clock that stores its last reading, which is the time last passed to the member.
+
+    A newly created consensus core uses that reading as its start time.
+    """
 
     __slots__ = ("clock", "now")
 

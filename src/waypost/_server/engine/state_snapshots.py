@@ -41,13 +41,19 @@ _TURN_S_MAX: Final = 0.015
 _TURN_BYTES_MAX: Final = 4 << 20
 """Maximum bytes encoded before yielding, which limits the size of the write buffer."""
 _LARGE_BYTES: Final = 32 << 20
-"""The snapshot size from which it is worth returning freed memory to the operating system."""
-COMPACT_ENTRIES: Final = 1024
-"""A diskless node truncates its log after this many entries, which spreads the cost of doing so."""
-COMPACT_BYTES: Final = 4 << 20
-"""A diskless node also truncates its log after this many bytes, to limit memory use.
+"""The minimum snapshot size at which freed memory is returned to the operating system afterward.
 
-No other node needs those entries.
+Smaller snapshots free too little memory to justify the cost.
+"""
+COMPACT_ENTRIES: Final = 1024
+"""The number of applied entries after which a node without a disk truncates its in-memory log.
+
+Truncating in batches is cheaper than truncating after every entry.
+"""
+COMPACT_BYTES: Final = 4 << 20
+"""The number of applied bytes after which a node without a disk truncates its in-memory log.
+
+This bounds memory use when entries are large.
 """
 
 
@@ -78,7 +84,7 @@ class OwnSnapshots:
         disk: DiskThread | None,
         run: Callable[[], None],
     ) -> None:
-        """Set up the manager. ``run`` makes the driver process its pending work."""
+        """Create the snapshot manager. The ``run`` callback runs the driver's pending work."""
         self._driver = driver
         self._sink = sink
         self._storage = storage
@@ -92,11 +98,14 @@ class OwnSnapshots:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a snapshot is being written."""
+        """True while a snapshot is being written."""
         return self._task is not None or self._staged is not None
 
     def compact_memory(self) -> bool:
-        """Truncate the log of a diskless node if it is large enough. Return True if it was."""
+        """Truncate the in-memory log of a node without a disk once the log is large enough.
+
+        Return True if the log was truncated.
+        """
         driver = self._driver
         if (
             driver.applied - self._compacted < COMPACT_ENTRIES
@@ -110,7 +119,7 @@ class OwnSnapshots:
 
     @property
     def is_due(self) -> bool:
-        """Whether a snapshot should start now. This requires all applied entries to be durable."""
+        """True if a snapshot should start now. This requires all applied entries to be durable."""
         driver = self._driver
         is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
         return (
@@ -125,9 +134,9 @@ class OwnSnapshots:
         """Return a task that writes a durable snapshot and then truncates the log."""
         if self._task is None:
             self._driver.applied_bytes = 0
-            # Capture the position and the state together, because more entries may be applied
-            # before the task runs. The sink's revision may be lower than the position if the last
-            # entries did not change the state.
+            # Capture the log position and the state now, because more entries may be applied before
+            # the task runs. Take the position from the driver, since the state's own revision does
+            # not advance for entries that change nothing.
             snap, epoch = self._driver.capture()
             _, chunks = self._sink.dump()
             self._task = asyncio.get_running_loop().create_task(self._write(snap, epoch, chunks))
@@ -146,7 +155,7 @@ class OwnSnapshots:
         assert disk is not None
         self._size = await _store(storage.snapshots, snap, epoch, chunks)
         self._driver.member.compact(snap)
-        self._run()  # Queue the snapshot marker for the disk thread before truncating the log.
+        self._run()  # Record the snapshot in the log before old segments are deleted.
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
         if self._size >= _LARGE_BYTES:
             await asyncio.to_thread(_release_free_memory)
@@ -196,8 +205,9 @@ async def _store(
             size += len(chunk)
             paused_s = time.thread_time()
             await asyncio.to_thread(writer.add, chunk)
-            # Scale the encoding time with the load on the event loop. At one chunk per iteration,
-            # the snapshot would fall behind new writes, and the log would grow in memory.
+            # The busier the event loop was during this write, the more time the next encoding step
+            # gets. With a fixed step size, the snapshot would fall behind under heavy load, and the
+            # in-memory log would keep growing.
             turn_s = min((time.thread_time() - paused_s) / 2, _TURN_S_MAX)
         await asyncio.to_thread(writer.finish)
     except BaseException:
@@ -207,9 +217,10 @@ async def _store(
 
 
 def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
-    """Return at least one chunk, joined with any more that fit into ``seconds`` of CPU time.
+    """Encode chunks for up to ``seconds`` of CPU time, and return them as one byte string.
 
-    The chunks are joined because the writer thread waits for the GIL several times per chunk.
+    At least one chunk is encoded if any remain. Joining the chunks reduces overhead, because the
+    writer thread must wait for the GIL several times per write.
     """
     some: list[bytes] = []
     until_s = time.thread_time() + seconds
@@ -221,8 +232,9 @@ def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
 
 
 def _release_free_memory() -> None:
-    """Return freed memory to the operating system. On its own, glibc retains gaps in the heap."""
-    with contextlib.suppress(AttributeError, ImportError, OSError, TypeError):  # Not glibc.
+    """Return freed heap memory to the operating system, which glibc does not always do itself."""
+    # malloc_trim exists only in glibc.
+    with contextlib.suppress(AttributeError, ImportError, OSError, TypeError):
         import ctypes
 
         ctypes.CDLL(None).malloc_trim(0)

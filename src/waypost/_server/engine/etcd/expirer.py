@@ -1,8 +1,8 @@
-"""Cluster-wide housekeeping that expires the sessions of lost nodes and writes snapshots to etcd.
+"""This module expires the sessions of failed nodes and writes snapshots to etcd.
 
-Only the node that holds the key ``P/expirer`` (see ``layout``) does this work, and its expiry
-transactions are conditional on that key. When another node takes over, the lease of every session
-on a lost node restarts in full.
+Only one node, the expirer, does this work. It holds the etcd key ``P/expirer`` (see ``layout``),
+and its expiry transactions succeed only while it holds that key. When another node takes over,
+every session on a failed node gets its full lease time again.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ _EXPIRES_PER_BATCH: Final = 256
 
 
 class Expirer:
-    """Performs the housekeeping while this node holds the expirer key."""
+    """Expires sessions and writes snapshots while this node holds the expirer key in etcd."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Expirer:
         self._lost_nodes = LostNodes(node.name, owners, self._due.append)
 
     async def run(self) -> None:
-        """Periodically expire the sessions of lost nodes, and write a snapshot when one is due."""
+        """Periodically expire the sessions of failed nodes, and write snapshots when due."""
         guard: Guard | None = None
         ordered = self._log
         while True:
@@ -91,7 +91,7 @@ class Expirer:
         ordered = self._log
         index, at = ordered.index, ordered.position
         if index != self._engine.applied or ordered.is_sealed:
-            return  # A snapshot is being loaded, or the log is sealed.
+            return  # A snapshot is being loaded, or the epoch has ended.
         ordered.entries_since_snapshot = ordered.bytes_since_snapshot = 0
         chain = self._core.chain
         _, chunks = self._node.dump()

@@ -62,11 +62,12 @@ ENDPOINTS: Final = "endpoints"
 PREFIX: Final = "prefix"
 ANYWAY: Final = "anyway"
 ETCD: Final = "etcd"
-"""The epoch setting for the etcd cluster id. The three constants above are also setting keys."""
+"""The name of the epoch setting that stores the etcd cluster id."""
 TURN_S: Final = 2.0
-"""How long each member has to create the log before the next member tries.
+"""How long each member has to create the log in etcd before the next member tries.
 
-Taking turns usually avoids duplicate uploads of the state.
+Creating the log uploads the whole registry state, so the members take turns to avoid duplicate
+uploads.
 """
 _POLL_S: Final = 0.01
 """Polling interval during an epoch change. It is short because writes wait for the change."""
@@ -251,7 +252,8 @@ class EtcdEpoch:
     def refused(self, request_id: int, error: WaypostError) -> None:
         """Report a failed request to the core.
 
-        Request id 0 belongs to the expirer and is only logged.
+        Session expirations use request id 0. The core does not track them, so their failures are
+        only logged.
         """
         if self.is_over:
             return
@@ -283,9 +285,10 @@ class EtcdLogs:
     """The etcd implementation of ``ExternalLogs``."""
 
     def __init__(self, me: Participant, access: EtcdSettings, settings: Settings) -> None:
-        """Store the etcd credentials in ``access``.
+        """Create the manager. ``access`` contains this node's etcd credentials.
 
-        Members get endpoints and prefix from the epoch.
+        If ``access`` has no endpoints, the endpoints and key prefix are taken from the epoch's
+        settings.
         """
         self.present: EtcdEpoch | None = None
         """The connection to the current epoch, or None if that epoch does not use etcd."""
@@ -309,13 +312,13 @@ class EtcdLogs:
         return core
 
     def attach(self, engine: MemberEngine) -> None:
-        """Start delivering entries to the engine, which must have been started."""
+        """Start delivering entries to ``engine``. The engine must already be running."""
         self._engine = engine
         if self.present is not None:
             self.present.start(engine)
 
     def moved(self, status: MemberStatus) -> None:
-        """Leave the current etcd epoch if ``status`` belongs to a later one."""
+        """Disconnect from the current epoch's log if ``status`` shows that a later epoch exists."""
         if self.present is not None and status.epoch.number > self.present.epoch.number:
             self._leave()
 
@@ -396,7 +399,7 @@ class EtcdLogs:
 
         try:
             await over.leave()
-            await _until(is_followed)  # Wait until no node needs the old epoch.
+            await _until(is_followed)  # Wait until the next epoch no longer needs this data.
             if engine.member_status.epoch.first_leader == self._me.nid:
                 await clear(over.client, over.keys)
                 log.info("Deleted the data of epoch %d from etcd.", number)

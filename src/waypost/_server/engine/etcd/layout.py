@@ -37,9 +37,15 @@ from waypost._server.interop.etcd.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
 CHUNK_BYTES: Final = 1_000_000
-"""Size of a state chunk. It must fit etcd's default request limit of 1.5 MiB."""
+"""The size of the chunks in which the registry state is stored.
+
+Each chunk must fit within etcd's default request limit of 1.5 MiB.
+"""
 BATCH_BYTES_MAX: Final = 1_400_000
-"""Maximum payload of an entry. It leaves room for the transaction within the 1.5 MiB limit."""
+"""The maximum payload size of an entry.
+
+It leaves room for the rest of the transaction within etcd's default request limit of 1.5 MiB.
+"""
 FORMAT: Final = 1
 _T = TypeVar("_T")
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
@@ -55,7 +61,11 @@ class Keys:
         self.head = p + b"/head"
         self.log = p + b"/log/"
         self.log_end = p + b"/log0"
-        """End of the range [head, log_end), which covers head, init and log but no state chunks."""
+        """The exclusive end of the log's key range.
+
+        The range from ``head`` to this key includes ``init`` and all log entries, but no snapshot
+        chunks.
+        """
         self.seal = p + b"/seal"
         self.chunk = p + b"/chunk/"
         self.snap = p + b"/snap/"
@@ -90,7 +100,8 @@ def current_key(root: str) -> bytes:
 
 def keys_of(root: str, cluster: str, epoch: Epoch) -> Keys:
     """Return the keys of an epoch."""
-    # The fields are listed explicitly so that adding a struct field does not change the keys.
+    # List the fields explicitly instead of encoding the structs. The digest is part of the key
+    # prefix, so it must not change when a struct gains a field.
     members = {
         nid: (peer.name, peer.address, *([peer.key] if peer.key else []))
         for nid, peer in epoch.members.items()
@@ -103,7 +114,7 @@ def keys_of(root: str, cluster: str, epoch: Epoch) -> Keys:
 
 
 class Current(msgspec.Struct, frozen=True):
-    """The value of ``<root>/current``."""
+    """The value of the etcd key ``<root>/current``, which identifies the newest epoch."""
 
     format: int
     cluster: str
@@ -111,13 +122,13 @@ class Current(msgspec.Struct, frozen=True):
 
 
 class Init(msgspec.Struct, frozen=True):
-    """The value of ``P/init``."""
+    """The value of the ``init`` key, which describes the state from which an epoch's log starts."""
 
     format: int
     s: int
     seal_ballot: Ballot
     digest: str
-    """The SHA-256 digest of the state at index s."""
+    """The SHA-256 digest of the initial state, which includes all entries up to index ``s``."""
     ulid: str
     """The ULID of the upload that contains the state chunks."""
     chunks: int
@@ -125,11 +136,11 @@ class Init(msgspec.Struct, frozen=True):
     """The id of the etcd cluster, used to detect that etcd was restored or replaced."""
     uploader: str
     chain: int = 0
-    """The chain hash of entry s, which is the first entry's ``prev`` in a node's local log."""
+    """The header checksum of entry ``s``. The epoch's first entry stores it as ``prev``."""
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):
-    """The value of ``P/snaphead``."""
+    """The value of the ``snaphead`` key, which describes the current snapshot."""
 
     index: int
     version: int
@@ -139,7 +150,7 @@ class SnapshotHead(msgspec.Struct, frozen=True):
     digest: str
     bytes: int
     chain: int = 0
-    """The chain hash of the entry at ``index``."""
+    """The header checksum of the entry at ``index``."""
 
 
 class LogEntry(msgspec.Struct, frozen=True, gc=False):
@@ -164,7 +175,11 @@ def encode_entry(kind: int, payload: bytes) -> bytes:
 
 
 def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
-    """Yield the log entries in watch events, matching them to head updates by revision."""
+    """Yield the log entries contained in a list of etcd watch events.
+
+    An append writes the entry and the head key in one transaction, so the two events are paired by
+    revision.
+    """
     entries = {
         event.kv.mod_revision: event.kv
         for event in events

@@ -33,13 +33,17 @@ FRESH_S: Final = 1.0
 This limits the reported age of its data, at the cost of one small read.
 """
 _RETRY_S: Final = 0.1
-"""Delay before reopening a failed watch. It is short because the node applies nothing meanwhile."""
+"""The delay before a failed watch is reopened.
+
+It is short because the node receives no new entries in the meantime.
+"""
 _LEAVE_S: Final = 2.0
 """How long shutdown waits for writes in flight, so that an unreachable etcd cannot block it."""
 RESPONSE_TIMEOUT_S: Final = 15.0
-"""Maximum time until an append has a result.
+"""The maximum time that an append may wait for its result, including time in the queue.
 
-Without this limit, queued appends would wait for each earlier one to time out (``WRITE_S``).
+Without this limit, an append would wait during an outage until every append ahead of it had timed
+out.
 """
 _NO_REQUEST: Final = (0, 0.0)
 
@@ -54,16 +58,19 @@ class EntryReceiver(Protocol):
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
         """Replace the state with a snapshot, because the missing entries are no longer available.
 
-        ``index`` and ``chain`` are the index and chain hash of the last entry in the snapshot.
+        ``index`` and ``chain`` are the index and header checksum of the last entry in the snapshot.
         """
         ...
 
     def refused(self, request_id: int, error: WaypostError) -> None:
-        """Handle a failed append or barrier. After ``TimedOut``, an append may still succeed."""
+        """Handle a failed append or read.
+
+        If ``error`` is ``TimedOut``, the append may still commit.
+        """
         ...
 
     def caught_up(self, request_id: int) -> None:
-        """Complete a barrier. All entries committed before the barrier have been delivered."""
+        """Complete a linearizable read, now that all earlier entries have been delivered."""
         ...
 
     def settled(self) -> None:
@@ -97,7 +104,7 @@ class EtcdLog:
         self.entries_since_snapshot = 0
         self.is_sealed = False
         self.fresh_ns = 0
-        """All entries committed before this clock time have been delivered."""
+        """The time as of which this node is known to have received all committed entries."""
         self._clock = clock
         self._follower = follower
         self.writer = Writer(client, keys, node, self)
@@ -111,9 +118,10 @@ class EtcdLog:
     # Lifecycle
 
     async def start(self, found: Found) -> None:
-        """Deliver the contents of ``found``, claim this node's name, and follow the log."""
+        """Deliver the entries in ``found``, claim this node's name in etcd, and watch the log."""
         self.base = found.init.s
-        self.position = Position(1, 0)  # An earlier start may have failed halfway.
+        # Reset the position, in case an earlier call failed partway.
+        self.position = Position(1, 0)
         await self._take(found)
         if self.is_sealed:
             return
@@ -155,17 +163,17 @@ class EtcdLog:
 
     @property
     def is_started(self) -> bool:
-        """Whether the log is being followed and accepts appends."""
+        """True once this node is watching the log and can append to it."""
         return bool(self.tasks)
 
     @property
     def is_busy(self) -> bool:
-        """Whether an append is in flight, in which case new commands should be batched."""
+        """True while an append is in flight. New commands should then be collected into a batch."""
         return self.writer.is_busy
 
     @property
     def is_writable(self) -> bool:
-        """Whether the log is open and etcd is reachable."""
+        """True if the log accepts appends and etcd is reachable."""
         is_open = self.is_started and self._failure is None and not self.is_sealed
         return is_open and self.writer.is_reachable
 
@@ -276,7 +284,8 @@ class EtcdLog:
         """Deliver the snapshot in ``found``, if there is one, and then its entries."""
         begun, init = found.snapshot, found.init
         if found.chunks:
-            # The snapshot may include this node's pending appends, but not their results.
+            # This node's pending appends may be included in the snapshot, but there is no way to
+            # check. Report their outcome as unknown.
             self._fail_requests(
                 TimedOut(
                     "The outcome of the change is unknown because the node had to load a "
@@ -297,7 +306,11 @@ class EtcdLog:
     # Linearizable reads
 
     async def _confirm(self) -> None:
-        """Read the head once for all waiting barriers, and at least every ``FRESH_S`` seconds."""
+        """Confirm linearizable reads by fetching the log's latest position from etcd.
+
+        One request serves all waiting reads. A request is also sent every ``FRESH_S`` seconds while
+        no read is waiting, to track how up to date this node is.
+        """
         while True:
             try:
                 async with asyncio.timeout(FRESH_S):

@@ -18,20 +18,24 @@ from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
 _PAGE: Final = 32
-"""Keys per range request. With entries of the maximum size, a response is about 45 MB."""
+"""The number of keys per range request. It limits a response to about 45 MB of entries."""
 _ATTEMPTS: Final = 20
-"""Maximum attempts to read the log. Only constant compaction can interrupt this many reads."""
+"""The maximum number of attempts to read the log.
+
+An attempt is repeated only if etcd compacts its history during the read, so this limit is reached
+only if etcd compacts almost continuously.
+"""
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
-    """A position in the log, given as the head's version and the last etcd revision read."""
+    """A log position, given as the version of the head key and the last etcd revision read."""
 
     version: int
     revision: int
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The result of ``read``."""
+    """The snapshot and log entries that ``read`` fetched from etcd."""
 
     init: Init
     snapshot: SnapshotHead | None
@@ -39,8 +43,7 @@ class Found(msgspec.Struct, frozen=True):
     or from the start of the log.
     """
     chunks: list[bytes]
-    """The state to restore, from the snapshot or the start of the log. Empty if it is not needed.
-    """
+    """The encoded registry state to restore before applying ``entries``, or empty if not needed."""
     entries: list[LogEntry]
     position: Position
     """The reader's position after it has applied this result."""
@@ -51,9 +54,9 @@ async def read(
 ) -> Found | None:
     """Read the log after position ``after``, or the whole log if ``after`` is None.
 
-    A reader that has the log up to some head version, but not the matching etcd revision, passes
-    that version as ``held``. It then receives all retained entries, and a state only if it needs
-    one.
+    A node with a local copy of the log has no etcd revision to resume from. It passes the version
+    of the head key that corresponds to its last entry as ``held``. The result then contains all
+    entries that are still in etcd, and includes a snapshot only if the local copy is too old.
 
     Returns:
         The missing part of the log, or None if the log does not exist.
@@ -74,7 +77,7 @@ async def read(
 async def read_chunks(
     client: EtcdClient, prefix: bytes, ulid: str, count: int, digest: str, *, revision: int = 0
 ) -> list[bytes]:
-    """Read the chunks of a state and verify their digest."""
+    """Read the chunks of a stored registry state, and verify them against ``digest``."""
     chunks: list[bytes] = []
     state = hashlib.sha256()
     for k in range(count):
@@ -91,7 +94,7 @@ async def read_chunks(
 
 
 def chunk_key(prefix: bytes, ulid: str, k: int) -> bytes:
-    """Return the key of chunk ``k`` of a state."""
+    """Return the etcd key of chunk number ``k`` in the upload identified by ``ulid``."""
     return b"%s%s/%06d" % (prefix, ulid.encode(), k)
 
 

@@ -32,9 +32,10 @@ from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
 
 _ATTEMPTS: Final = 5
-"""Maximum attempts per setup step.
+"""The maximum number of attempts for each setup step.
 
-Success takes two (write, read back), and the rest allow for timeouts.
+A step normally needs two attempts, one to write a key and one to read it back. The other attempts
+allow for timeouts.
 """
 _ENGINE: Final = "etcd"
 
@@ -94,10 +95,12 @@ async def open_epoch(
 ) -> Found:
     """Create the log of an epoch if it does not exist, and read the part that this node is missing.
 
-    ``held`` has the same meaning as in ``read``. If it is 1, the node is at the start of the log
-    and may create it. ``state`` then returns the initial state, and ``chain`` is the chain hash of
-    the preceding entry. For a cluster member (``is_member``), that state must match the one in
-    etcd, and the preflight check is skipped because the cluster has already run it.
+    ``held`` is the version of the head key that corresponds to this node's last entry, as in
+    ``read``. If it is 1, the node is at the start of the log and may create it. ``state`` then
+    returns the initial registry state, and ``chain`` is the header checksum of the preceding entry.
+
+    If ``is_member`` is set, the initial state must match the state in etcd, and the preflight check
+    is skipped because the cluster has already run it.
 
     Raises:
         CorruptData: The log in etcd belongs to another epoch or starts from a different state.
@@ -163,10 +166,10 @@ async def open_epoch(
 
 
 async def clear(client: EtcdClient, keys: Keys) -> None:
-    """Delete the data of a sealed epoch that no node still needs.
+    """Delete the data of an epoch that has ended and that no node needs any longer.
 
-    ``P/init`` is kept so that the epoch cannot be created again. ``P/seal`` is kept so that nodes
-    that return later can find the next epoch.
+    Two keys remain. The ``init`` key prevents the epoch from being created again, and the ``seal``
+    key lets nodes that were offline find the next epoch.
     """
     seal = (await client.range(rpc.range_request(keys.seal))).one
     assert seal.create_revision, "Only a sealed epoch may be deleted."
@@ -177,7 +180,7 @@ async def clear(client: EtcdClient, keys: Keys) -> None:
 
 
 async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> State:
-    """Write the chunks of a state under a new ULID, and verify them by reading them back."""
+    """Upload an encoded registry state under a new ULID, and verify it by reading it back."""
     ulid = new_ulid().decode()
     digest = hashlib.sha256()
     count = size = 0
@@ -185,7 +188,7 @@ async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> 
         request = [rpc.put(chunk_key(prefix, ulid, count), chunk)]
         for attempt in range(_ATTEMPTS):
             try:
-                await client.txn([], request)  # Writing a chunk is idempotent.
+                await client.txn([], request)  # Retrying is safe, because the write is idempotent.
                 break
             except TimedOut:
                 if attempt == _ATTEMPTS - 1:

@@ -24,7 +24,11 @@ Guard = tuple[bytes, int]
 """An etcd key and its creation revision."""
 
 LEASE_S: Final = 5
-"""TTL of a node's lease. It outlasts a typical etcd election, yet a lost node is noticed soon."""
+"""The TTL of a node's etcd lease.
+
+It is long enough to survive a typical etcd election, and short enough to detect a failed node
+quickly.
+"""
 RENEW_S: Final = 1.5
 """Interval between lease renewals. The lease survives two failed renewals in a row."""
 _RETRY_S: Final = 0.5
@@ -54,13 +58,16 @@ class NodeLeases:
         self.alive: dict[str, str] = {node: address}
         """The native API address of each live node, by name."""
         self.lost_ns: dict[str, int] = {}
-        """The clock time at which each previously live node was lost, by name."""
+        """The time at which each node's liveness key disappeared from etcd, by node name."""
         self._on_change = on_change
         self.guard: Guard | None = None
-        """The expirer key and its creation revision if this node is the expirer, otherwise None."""
+        """The expirer key and its creation revision, or None if this node does not hold that key.
+
+        The node that holds the key is responsible for expiring the sessions of failed nodes.
+        """
 
     async def start(self) -> None:
-        """Register this node as alive, retrying until etcd accepts it, and start tracking."""
+        """Register this node as alive, retrying on errors, and start watching the other nodes."""
         while not self._lease:
             try:
                 await self._renew()
@@ -134,10 +141,12 @@ class NodeLeases:
         if not expirer.kvs:
             await self._apply_for_expirer()
         elif expirer.one.value == _value(self._node, self._lease):
-            self.guard = (keys.expirer, expirer.one.create_revision)  # The response was lost.
+            # This node already holds the key. It may have missed the response to the transaction
+            # that created it.
+            self.guard = (keys.expirer, expirer.one.create_revision)
         start = response.header.revision + 1
-        # One range covers both the liveness keys and the expirer key. The other keys in that range
-        # are written before any node joins.
+        # Watch the liveness keys and the expirer key with a single range. The other keys in that
+        # range hold the initial state, which is written before any node joins.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for update in self._client.watch(request):
             for event in update.events:

@@ -15,9 +15,15 @@ from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Invalid, WaypostError
 
 QUOTA_DEFAULT: Final = 2 << 30
-"""The default size limit of etcd's database. The API does not report the configured limit."""
+"""The default size limit of etcd's database.
+
+The check assumes this value, because the etcd API does not report the configured limit.
+"""
 _OPERATIONS: Final = 100
-"""Operations in the test transaction. This matches the largest transaction in ``snapshots``."""
+"""The number of operations in the test transaction.
+
+It equals the size of the largest real transaction, which deletes old entries after a snapshot.
+"""
 _TIMEOUT_S: Final = 5.0
 """Timeout for each check. It matches the time that the log allows for a write (``WRITE_S``)."""
 _NO_SPACE, _CORRUPT = 1, 2

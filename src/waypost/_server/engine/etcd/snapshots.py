@@ -34,7 +34,11 @@ LOG_ENTRIES_MIN: Final = 20_000
 This limits the number of keys when entries are small.
 """
 _BYTES_PER_ENTRY: Final = 1024
-"""The assumed cost of replaying one entry, in snapshot bytes. It makes large snapshots rarer."""
+"""The number of snapshot bytes assumed to take as long to load as one entry takes to replay.
+
+It scales the entry threshold with the snapshot size, so that large snapshots are written less
+often.
+"""
 _DELETES: Final = 100
 """Deletions per transaction. By default, etcd allows 128 operations in a transaction."""
 
@@ -58,11 +62,11 @@ async def write_snapshot(
 ) -> SnapshotHead | None:
     """Write a snapshot, then delete the previous snapshot and the entries that the new one covers.
 
-    ``index``, ``at`` and ``chain`` are the index, position and chain hash (0 if unknown) of the
-    last entry in the snapshot.
+    ``index``, ``at`` and ``chain`` are the index, position and header checksum (0 if unknown) of
+    the last entry in the snapshot.
 
     Returns:
-        The new snapshot head, or None if the snapshot is outdated or could not be published.
+        The new snapshot's metadata, or None if the snapshot is outdated or could not be published.
     """
     before = (await client.range(rpc.range_request(keys.snaphead))).one
     if before.create_revision and decoded(before.value, SnapshotHead, keys.snaphead).index >= index:

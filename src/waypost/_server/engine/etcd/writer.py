@@ -65,7 +65,7 @@ class Writer:
         self._created = 0
         self._version = 0
         self.is_reachable = True
-        """Whether etcd responded to the most recent write or read."""
+        """True if etcd responded to the most recent write or read."""
         self._last_response = 0.0
         self.write_s = WRITE_S
         self.transactions = 0
@@ -73,7 +73,7 @@ class Writer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether an entry is queued or in flight."""
+        """True while an entry is queued or in flight."""
         return not self._idle.is_set()
 
     def put(self, item: Item) -> None:
@@ -104,10 +104,11 @@ class Writer:
             self.is_reachable = False
 
     async def take_over(self) -> None:
-        """Claim this node's name in etcd, which blocks writes from its previous owner."""
+        """Claim this node's name in etcd, so that older processes using it cannot write."""
         key = self.owner_key
         for attempt in range(_TAKE_OVER_ATTEMPTS):
-            # This also deletes the key from an earlier attempt whose response was lost.
+            # Delete any existing claim. It may belong to an earlier process, or to a previous
+            # attempt that timed out.
             await self._client.delete(key)
             try:
                 response = await self._client.txn([rpc.created_at(key, 0)], [rpc.put(key, b"-")])
@@ -219,9 +220,11 @@ class Writer:
                 self._version,
             )
             self._version = owner.version
-            # If an earlier attempt succeeded, the watch delivers it.
+            # If the owner key contains this entry's ULID, an earlier attempt succeeded and the
+            # watch will deliver the entry. Otherwise, the entry must be sent again.
             return owner.value == item.ulid
-        # No attempt has succeeded so far. Only an attempt that is still in flight could.
+        # The owner key is unchanged, so no attempt has written the entry. Determine which of the
+        # other conditions failed.
         if not init.create_revision:
             raise CorruptData(
                 f"The registry's log under {self._keys.prefix} was deleted from etcd."
@@ -242,7 +245,7 @@ class Writer:
 def new_item(
     request_id: int, kind: int, payload: bytes, guard: tuple[bytes, int] | None = None
 ) -> Item:
-    """Create an item with a new ULID."""
+    """Create a queued entry with a newly generated ULID."""
     return Item(request_id, new_ulid(), kind, payload, guard)
 
 
