@@ -269,6 +269,16 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     return f" Did you mean {by_lower[matches[0]]!r}?" if matches else ""
 
 
+def with_cause(problem: str, cause: object) -> str:
+    """Join a problem, given without a final period, and its cause into full sentences.
+
+    A cause that consists of full sentences follows the problem. A phrase, such as "connection
+    refused", follows a colon.
+    """
+    text = str(cause)
+    return f"{problem}. {text}" if text.endswith((".", "?")) else f"{problem}: {text}."
+
+
 def none_of(value: str, allowed: Iterable[str]) -> str:
     """Return full sentences that list the allowed values and suggest the closest match."""
     choices = tuple(allowed)

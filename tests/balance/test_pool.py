@@ -289,8 +289,8 @@ def test_a_refusal_says_that_none_is_healthy_and_why(policy: str) -> None:
     )
 
     assert refusal(pool).startswith(
-        "No instance of orders is healthy (2 critical, 1 drained, 1 starting; "
-        "b: connection refused). Fix the failing health checks"
+        "No instance of orders is healthy (2 critical, 1 drained, 1 starting). "
+        "Instance 'b' is critical: connection refused. Fix the failing health checks"
     )
 
 
@@ -303,3 +303,10 @@ def test_it_picks_again_when_instances_are_back(policy: str) -> None:
 
     assert pool.pick().id == "a"
     assert repr(pool.pick()) == "Endpoint('a', in_flight=0)"
+
+
+def test_empty_pool_reports_instances_that_filters_excluded() -> None:
+    pool = Pool("random", random=lambda: 0.5, clock=lambda: 0, service="orders")
+    pool.replace([], excluded=2)
+
+    assert refusal(pool).startswith("No instance of orders matches the filters (2 registered).")

@@ -43,7 +43,7 @@ def test_connection_string_from_allow_is_enough_to_connect(
     assert world.run("services", server=f"@{file}").code == 0
     refused = world.run("cluster", "status", server=f"@{file}")
     assert refused.code == 4
-    assert "'orders' lacks permission" in refused.err
+    assert "'orders' lacks permission to " in refused.err
     assert world.run("services", server=open_server).code == 4
     assert world.run("secure", "--back", server=admin).json["enforced"] is False
     assert world.run("services", server=open_server).code == 0

@@ -159,6 +159,6 @@ def test_drain_and_deregister_print_sentences_on_a_terminal(
     drained = world.show("drain", "worded", "w1", server=server)
     gone = world.show("deregister", "worded", "w1", server=server)
 
-    assert drained.out.startswith("Drained worded/w1, confirmed by ")
+    assert drained.out.startswith("Drained worded/w1, with no watchers to wait for.")
     assert "Clients that poll or cache, such as Spring, are not counted" in drained.out
     assert gone.out.strip() == "Deregistered worded/w1."

@@ -101,7 +101,7 @@ def test_known_but_none_that_meets_the_conditions_is_2(
     found = world.run("resolve", "zoned", "--zone", "b", server=server)
 
     assert found.code == 2
-    assert "registered instances matches the filters" in found.err
+    assert "matches the filters (" in found.err
 
 
 def test_the_sick_are_shown_when_they_are_asked_for(

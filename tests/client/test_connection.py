@@ -177,8 +177,13 @@ async def test_an_answer_that_comes_too_late_is_ignored() -> None:
         assert connection.is_open
 
 
-@pytest.mark.parametrize("garbage", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\xff" * 64])
-async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(garbage: bytes) -> None:
+@pytest.mark.parametrize(
+    ("garbage", "cause"),
+    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "^That is an HTTP port"), (b"\xff" * 64, "bad frame")],
+)
+async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(
+    garbage: bytes, cause: str
+) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(garbage)
         await reader.read()
@@ -187,7 +192,7 @@ async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(garb
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     async with server:
         address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
-        with pytest.raises(Unavailable, match="protocol violation"):
+        with pytest.raises(Unavailable, match=cause):
             await open_connection(address, 1.0, ClientOrigin())
 
 
@@ -195,7 +200,7 @@ async def test_a_connection_that_the_node_ends_says_why_in_its_words() -> None:
     async with scenario() as (node, connection):
         node.peer.send(wire.FAULT, 0, wire.Fault("unknown-session", "its lease is over"))
 
-        assert await connection.closed == "closed by the registry: its lease is over"
+        assert await connection.closed == "its lease is over"
 
 
 async def test_a_node_that_accepts_and_never_answers_is_given_up_in_time() -> None:

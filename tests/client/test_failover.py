@@ -4,7 +4,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.failover import BACKOFF, LIVED_MS, Failover
+from waypost._client.failover import BACKOFF, LIVED_MS, Failover, unreachable
 from waypost._protocol.addresses import ADDRESSES_MAX, Address
 
 A, B, C = (Address(name, 1) for name in "abc")
@@ -131,7 +131,7 @@ def test_it_remembers_why_each_address_failed() -> None:
 
     failover.failed(A, "connection refused")
 
-    assert failover.whys() == "a:1: connection refused"
+    assert failover.whys == {A: "connection refused"}
 
 
 def test_a_move_by_choice_makes_that_address_the_current_one() -> None:
@@ -193,3 +193,12 @@ def test_however_much_is_learned_the_list_is_bounded_and_the_newest_members_are_
         assert failover.next().address == here
         assert {A, B, here, *members} <= set(failover.others)
         assert len(failover.others) == len(set(failover.others)) <= ADDRESSES_MAX
+
+
+def test_unreachable_error_states_each_cause_once() -> None:
+    error = unreachable({A: "The token is unknown.", B: "no response", C: "The token is unknown."})
+
+    assert error.message == (
+        "Could not connect to the registry at a:1, c:1. The token is unknown. "
+        "Could not connect to the registry at b:1: no response."
+    )

@@ -409,7 +409,7 @@ async def test_an_address_that_the_registry_cannot_reach_is_warned_about(
                 while "unreachable" not in caplog.text:
                     await asyncio.sleep(0.02)
 
-    (warning,) = [r.getMessage() for r in caplog.records if "cannot connect to" in r.getMessage()]
+    (warning,) = [r.getMessage() for r in caplog.records if "connection test" in r.getMessage()]
     assert f"unreachable is registered at 127.0.0.1:{dead}" in warning
     assert "connection refused" in warning
     assert "127.0.0.1" in warning

@@ -106,7 +106,7 @@ async def test_error_reports_the_failed_attempts() -> None:
     async with scenario(timeout=0.3) as (registry, here, _):
         here.responders[wire.RESOLVE] = no_leader
 
-        with pytest.raises(Unavailable, match=r"no leader Tried \d+ times \(.*: no leader\)"):
+        with pytest.raises(Unavailable, match=r"no leader Tried \d+ times at 127\.0\.0\.1:\d+\.$"):
             await registry.resolve("orders")
 
 

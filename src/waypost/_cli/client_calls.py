@@ -5,6 +5,7 @@ A failure is reported as one line with the attempted action, the registry addres
 
 import functools
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -15,7 +16,7 @@ from waypost._cli.options import json_option, server_option
 from waypost._cli.output import is_json_chosen
 from waypost._cli.terminal import visible_json, warn
 from waypost._client.registry import core_of
-from waypost._protocol.connection_string import without_token
+from waypost._protocol.connection_string import parse_connection_string, without_token
 from waypost.errors import (
     Invalid,
     Overloaded,
@@ -23,6 +24,7 @@ from waypost.errors import (
     UnknownService,
     WaypostError,
     did_you_mean,
+    with_cause,
 )
 
 Work = Coroutine[Any, Any, int | None]
@@ -88,9 +90,17 @@ def run(work: Work, what: str, server: str) -> int | None:
         return PIPE_CLOSED  # The reader, such as `head`, closed the pipe.
 
 
+def shown_server(server: str) -> str:
+    """Return the addresses in a --server value, reading them from the file if it is ``@path``."""
+    if server.startswith("@"):
+        with suppress(WaypostError):
+            return ",".join(map(str, parse_connection_string(server).addresses))
+    return without_token(server)
+
+
 def report_failure(error: WaypostError, what: str, server: str) -> int:
     """Print an error to stderr and return the matching exit code."""
-    server = without_token(server)
+    server = shown_server(server)
     if is_json_chosen():
         import json
 
@@ -107,7 +117,8 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
             report["retry_after"] = error.retry_after
         click.echo(visible_json(json.dumps({"error": report})), err=True)
     else:
-        warn(f"Cannot {what} at {server}. {error.message}")
+        where = "" if server.startswith("@") else f" at {server}"
+        warn(with_cause(f"Cannot {what}{where}", error.message))
     return exit_code_of(error)
 
 

@@ -128,6 +128,6 @@ async def print_service_at(
         )
     if not records:
         raise NoInstance(
-            f"None of the {len(past.records)} instances matched the filters at {then}. Use "
+            f"No instance matched the filters at {then} ({len(past.records)} registered). Use "
             "--health any to include unhealthy instances."
         )

@@ -48,9 +48,9 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
     5 some consumers did not confirm before the deadline.
     """
     drained = await registry.drain(name, instance_id, deadline)
-    seen = drained.watchers - drained.unseen
+    confirmation = output.confirmation_text(drained.watchers, drained.unseen)
     _print(
-        f"Drained {name}/{instance_id}, confirmed by {seen} of {drained.watchers} watchers. "
+        f"Drained {name}/{instance_id}, {confirmation}. "
         "Clients that poll or cache, such as Spring, are not counted (see docs/operations.md).",
         "drained",
         name,

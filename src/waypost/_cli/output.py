@@ -169,6 +169,13 @@ def freshness_text(revision: int, age_ms: int, source: str) -> str:
     return f"as of {as_of}, from {source}, revision {revision}"
 
 
+def confirmation_text(watchers: int, unseen: int) -> str:
+    """Describe how many watchers confirmed a drain."""
+    if not watchers:
+        return "with no watchers to wait for"
+    return f"confirmed by {watchers - unseen} of {watchers} watchers"
+
+
 def time_text(at_ms: int) -> str:
     """Format Unix milliseconds as local time, omitting the date if it is today."""
     at = time.localtime(at_ms / 1000)

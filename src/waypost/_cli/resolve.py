@@ -12,6 +12,7 @@ from waypost._cli.options import Word, duration, pair, parse_local_time
 from waypost._cli.terminal import warn
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
+from waypost._protocol.static_instances import is_static
 from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 from waypost.balance.refusal import why_none
 from waypost.errors import NoInstance, UnknownService
@@ -24,7 +25,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 @click.option(
     "--policy",
     type=Word(sorted(POLICIES)),
-    help="The load-balancing policy for --one. [default: least response time]",
+    help=f"The load-balancing policy for --one. [default: {DEFAULT_POLICY}]",
 )
 @click.option(
     "--health",
@@ -92,7 +93,8 @@ async def resolve(
         await print_service_at(registry, name, at_ms, query)
         return
     result = await registry.resolve(name, meta=dict(meta), **conditions)
-    if result.source in ("cache", "disk"):
+    server = click.get_current_context().params["server"]
+    if result.source in ("cache", "disk") and not is_static(server):
         warn(f"The registry is unreachable. Showing a cached result from {result.age:.0f} s ago.")
     records = result.records
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
@@ -127,8 +129,5 @@ async def _explain_none(registry: "waypost.Registry", name: str) -> None:
             "provider."
         )
     if resolvable(registered):
-        raise NoInstance(
-            f"None of the {len(registered)} registered instances matches the filters. Try fewer "
-            "filters."
-        )
+        raise NoInstance(why_none(name, (), excluded=len(registered)))
     raise NoInstance(why_none(name, registered))

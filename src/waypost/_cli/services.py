@@ -7,9 +7,8 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_calls import client_command, shown_server
 from waypost._cli.terminal import echo
-from waypost._protocol.connection_string import without_token
 from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import SiteStatus
 
@@ -127,11 +126,14 @@ async def status(registry: "waypost.Registry") -> int:
         shown |= {
             "without_token": ", ".join(node.without_token),
             "https_port": node.https_port or "",
+            "uptime_s": f"{node.uptime_s:.0f} s",
+            "age_ms": f"{node.age_ms} ms",
         }
         shown.pop("sites", None)
-        rows = [(key.replace("_", " "), _text(value)) for key, value in shown.items()]
+        labels = {"uptime_s": "uptime", "age_ms": "data age"}
+        rows = [(labels.get(key, key.replace("_", " ")), _text(shown[key])) for key in shown]
         rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
-        output.print_table(("", without_token(click.get_current_context().params["server"])), rows)
+        output.print_table(("", shown_server(click.get_current_context().params["server"])), rows)
         for text in (node.unready_reason, *node.warnings):
             output.print_warning(text)
     else:

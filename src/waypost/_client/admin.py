@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.failover import describe_failure
+from waypost._client.failover import unreachable
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import parse_connection_string
@@ -121,7 +121,7 @@ async def _request(server: str, kind: int, request: object, *, see: str) -> byte
 
 
 async def _reach(server: str) -> Connection:
-    failures: list[str] = []
+    whys: dict[Address, str] = {}
     registry = parse_connection_string(server)
     for address in registry.addresses:
         try:
@@ -129,5 +129,5 @@ async def _reach(server: str) -> Connection:
         except Unauthenticated:
             raise
         except Unavailable as error:
-            failures.append(describe_failure(address, error.message))
-    raise Unavailable(f"Could not reach any node ({'; '.join(failures)}).")
+            whys[address] = error.message
+    raise unreachable(whys)

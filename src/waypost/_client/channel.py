@@ -19,13 +19,13 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._client.failover import Failover, describe_failure
+from waypost._client.failover import Failover, describe_failures, unreachable
 from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.identities import WARN_OF_END_MS
-from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
+from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError, with_cause
 from waypost.model import Revision
 
 log = logging.getLogger("waypost.client")
@@ -114,7 +114,9 @@ class Channel:
     @property
     def why_unreachable(self) -> str:
         """The failure reason for each address, or "" until all addresses have failed."""
-        return self._failover.whys() if self._failover.has_tried_all else ""
+        if not self._failover.has_tried_all:
+            return ""
+        return describe_failures("Could not connect to the registry", self._failover.whys)
 
     async def connected(self, *, patient: bool = True, insist: bool = False) -> Connection:
         """Wait for an open connection and return it.
@@ -146,11 +148,7 @@ class Channel:
             )
         if self._refusal is not None:
             return Unauthenticated(self._refusal.message)
-        whys = self._failover.whys() or "not connected yet"
-        return Unavailable(
-            f"Could not reach the registry ({whys}). Start one with 'waypost serve', or pass its "
-            "address as an argument or in $WAYPOST."
-        )
+        return unreachable(self._failover.whys)
 
     async def elsewhere(self, than: Connection, *, able: bool = False) -> Connection:
         """Open a second connection to a different node. The caller must close it.
@@ -158,7 +156,7 @@ class Channel:
         The node that the current node recommended is tried first. If ``able`` is set, nodes without
         a leader are skipped, because they cannot serve requests that need a quorum.
         """
-        whys: list[str] = []
+        whys: dict[Address, str] = {}
         others = self._failover.others
         others.sort(key=lambda address: str(address) != than.redirect_address)
         for address in others:
@@ -167,16 +165,17 @@ class Channel:
             try:
                 other = await open_connection(address, self._connect_timeout_s, self.identity)
             except WaypostError as error:
-                whys.append(describe_failure(address, error.message))
+                whys[address] = error.message
                 continue
             if _is_same_node(other, than):
                 other.abort("same node at a different address")
             elif able and other.welcome.members and not other.welcome.leader:
                 other.abort("the node has no leader")
-                whys.append(f"{address}: the node has no leader")
+                whys[address] = "it has no leader"
             else:
                 return other
-        raise Unavailable(f"No other node is available ({'; '.join(whys) or 'none is known'}).")
+        failures = describe_failures("Could not use the node", whys)
+        raise Unavailable(f"No other node is available. {failures}".rstrip())
 
     def saw(self, revision: Revision) -> None:
         """Update the highest revision that this client has seen."""
@@ -244,7 +243,7 @@ class Channel:
         why = connection.closed.result()
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
-        log.warning("Lost the connection to the registry at %s (%s).", connection.address, why)
+        log.warning(with_cause(f"Lost the connection to the registry at {connection.address}", why))
         self._listener.disconnected()
         self._notify_waiters()
 

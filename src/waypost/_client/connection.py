@@ -37,6 +37,7 @@ from waypost.errors import (
     ProtocolViolation,
     Unavailable,
     WaypostError,
+    with_cause,
 )
 
 UNDER_WAY_MAX: Final = 1024
@@ -59,6 +60,10 @@ TIMEOUT_STEPS: Final = 4
 
 If this process stalls, the stall counts as only one interval, or a quarter of the timeout.
 """
+_HTTP_PORT: Final = (
+    "That is an HTTP port, but this client uses the native protocol. Connect to the native port, "
+    "which is 8300 by default."
+)
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
 
@@ -246,7 +251,8 @@ class Connection(asyncio.Protocol):
             for frame in self._reader.feed(data):
                 self._take(*frame)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            self.abort(f"protocol violation: {error}")
+            is_http = data.startswith(b"HTTP/")
+            self.abort(_HTTP_PORT if is_http else with_cause("The server sent a bad frame", error))
 
     def pause_writing(self) -> None:
         """Pause new requests, because the node is reading more slowly than the client writes."""
@@ -257,7 +263,9 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all pending requests."""
-        self._why = self._why or (f"connection lost: {exc}" if exc else "closed by the registry")
+        self._why = self._why or (
+            _why(exc) if isinstance(exc, OSError) else str(exc or "closed by the registry")
+        )
         self._transport = None
         if self._watchman is not None:
             self._watchman.cancel()
@@ -306,7 +314,7 @@ class Connection(asyncio.Protocol):
             self._written.discard(frame_id)
             self.on_written(self, wire.FAULT, frame_id, body)
         elif frame_id == 0:
-            self.abort(f"closed by the registry: {error.message}")
+            self.abort(error.message)
         else:
             self.on_event(wire.FAULT, frame_id, body)
         self._close_if_retired()
@@ -357,9 +365,10 @@ class Connection(asyncio.Protocol):
             self.close("switched to another node")
 
     def _gone(self) -> Unavailable:
-        return Unavailable(
-            f"The connection to {self.address} is closed ({self._why or 'not connected'})."
-        )
+        why = self._why or "not connected"
+        if not hasattr(self, "welcome"):  # The callers of ``open_connection`` add the address.
+            return Unavailable(why)
+        return Unavailable(with_cause(f"The connection to {self.address} is closed", why))
 
 
 @asynccontextmanager
@@ -395,8 +404,8 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     """Connect to a node and perform the handshake.
 
     Raises:
-        Unavailable: The connection failed. The message is a short cause, which callers embed in
-            their own message together with the address.
+        Unavailable: The connection failed. The message is only the cause, which callers
+            combine with the address.
         WaypostError: The node rejected the handshake.
     """
     registry = None if origin.registry is None else origin.registry.present()

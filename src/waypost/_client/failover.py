@@ -15,13 +15,14 @@ Invariants: ``_at`` is the index of the next address, and ``_failures`` counts t
 the last stable connection. This module reads no clock and uses an injected random source.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from waypost._client.backoff import Backoff
 from waypost._protocol.addresses import ADDRESSES_MAX, Address
+from waypost.errors import Unavailable, with_cause
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
 """The reconnection backoff. The cap keeps recovery within seconds after a long outage."""
@@ -118,18 +119,36 @@ class Failover:
         """Record that the client is now connected to this address."""
         self._at = self._order.index(address)
 
-    def whys(self) -> str:
-        """Return a human-readable list of the addresses that failed, with their reasons."""
-        return "; ".join(describe_failure(address, why) for address, why in self._whys.items())
+    @property
+    def whys(self) -> Mapping[Address, str]:
+        """The latest failure reason for each address that has failed."""
+        return self._whys
 
     def _leave(self, address: Address) -> None:
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)
 
 
-def describe_failure(address: Address, why: str) -> str:
-    """Format a connection failure as "address: reason", for use in an error message."""
-    return f"{address}: {why.removesuffix('.')}"
+def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
+    """Describe failures in full sentences, stating each cause once with all of its addresses."""
+    addresses: dict[str, list[str]] = {}
+    for address, why in whys.items():
+        addresses.setdefault(why, []).append(str(address))
+    return " ".join(
+        with_cause(f"{problem} at {', '.join(group)}", why) for why, group in addresses.items()
+    )
+
+
+def unreachable(whys: Mapping[Address, str]) -> Unavailable:
+    """Build the error for a registry that did not accept a connection at any address."""
+    message = describe_failures("Could not connect to the registry", whys)
+    # A cause in full sentences comes from a server that is running, and includes its own fix.
+    if not any(why.endswith(".") for why in whys.values()):
+        message = (
+            f"{message or 'The registry has not responded yet.'} Start a registry with 'waypost "
+            "serve', or pass its address as an argument or in $WAYPOST."
+        )
+    return Unavailable(message)
 
 
 def _shuffled(addresses: Sequence[Address], random: Callable[[], float]) -> list[Address]:

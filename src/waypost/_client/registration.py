@@ -374,7 +374,9 @@ class RegistrationRequest:
             error = channel.unavailable()
             if wait_s is not None:
                 raise error from None
-            log.warning("The instance will be registered once the registry is reachable. %s", error)
+            log.warning(
+                "The instance is not registered yet, and the client will keep retrying. %s", error
+            )
             return False
         return True
 

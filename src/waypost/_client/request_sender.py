@@ -14,10 +14,11 @@ from typing import Final
 from waypost._client.backoff import Backoff
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
-from waypost._client.failover import describe_failure
+from waypost._client.failover import describe_failures
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol import wire
+from waypost._protocol.addresses import Address
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
@@ -109,7 +110,7 @@ class RequestSender:
         self._budget.earn(_now_ms())
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        tried: list[str] = []
+        tried: list[tuple[Address, str]] = []
         refused: Unavailable | None = None
         refused_by: Connection | None = None
         try:
@@ -126,7 +127,7 @@ class RequestSender:
                         return await self._send_to_other_node(connection, kind, request)
                     except Unavailable as error:
                         refused = error
-                        tried.append(describe_failure(connection.address, error.message))
+                        tried.append((connection.address, error.message))
                         wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
                         # Don't charge the retry budget if the connection was lost. Such a retry
@@ -160,9 +161,12 @@ def _encoded(request: Callable[[], object] | None) -> bytes:
     return b"" if request is None else wire.encode(request())
 
 
-def _after(tried: list[str], error: Unavailable) -> Unavailable:
+def _after(tried: list[tuple[Address, str]], error: Unavailable) -> Unavailable:
     """Return a copy of the error whose message lists the failed attempts."""
-    message = f"{error.message} Tried {len(tried)} times ({'; '.join(dict.fromkeys(tried))})."
+    addresses = ", ".join(dict.fromkeys(str(address) for address, _ in tried))
+    others = {address: why for address, why in tried if why != error.message}
+    earlier = describe_failures("An earlier attempt failed", others)
+    message = f"{error.message} Tried {len(tried)} times at {addresses}. {earlier}".rstrip()
     if isinstance(error, Overloaded):
         return Overloaded(message, retry_after=error.retry_after)
     return type(error)(message)

@@ -212,14 +212,16 @@ class LiveService:
             self.pool.weigh(weights)
 
     def _log_ejection(self, endpoint: Endpoint) -> None:
-        log.warning("%s/%s: %s", self.name, endpoint.id, endpoint.why or endpoint.why_ejected)
+        outcome = endpoint.why or f"ejected because {endpoint.why_ejected}"
+        log.warning("Instance %s/%s was %s.", self.name, endpoint.id, outcome)
 
     def refresh(self) -> None:
         """Update the records and the pool from the view."""
-        records = tuple(select(self.live_view.view.records.values(), self._query))
+        registered = self.live_view.view.records.values()
+        records = tuple(select(registered, self._query))
         with self._lock:
             self.records = records
-            self.pool.replace(records)
+            self.pool.replace(records, excluded=len(registered) - len(records))
             self.is_ready = self.live_view.view.source is not None
 
 

@@ -210,13 +210,11 @@ class ClientSession:
             if verified.reachable:
                 return
         log.warning(
-            "%s is registered at %s, but the registry cannot connect to that address (%s). The "
-            "registry sees this process at %s. If consumers cannot connect either, set host= to "
-            "an address that they can reach, and listen on it.",
+            "%s is registered at %s, but failed the registry's connection test. %s If consumers "
+            "cannot connect either, set host= to an address that they can reach, and listen on it.",
             instance.id,
             join_host_port(instance.host, instance.port),
             verified.why,
-            verified.seen_as or "an unknown address",
         )
 
     # ChannelListener callbacks

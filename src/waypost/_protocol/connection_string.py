@@ -101,10 +101,18 @@ def _parse(text: str) -> ConnectionString:
         )
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
     if at:
-        validate_token(token)
+        try:
+            validate_token(token)
+        except Invalid:
+            raise Invalid(
+                "The text before '@' is not a valid token. Use the connection string printed by "
+                "'waypost allow'.",
+                field="token",
+            ) from None
     elif _SECRET.search(rest):
         raise Invalid(
-            "The connection string has a token but no address. Use the form 'wpt_...@host:port'.",
+            "The connection string has a token but no address. Copy the entire string, which has "
+            "the form 'TOKEN@HOST:PORT#FINGERPRINT'.",
             field="address",
         )
     else:

@@ -94,7 +94,7 @@ def _bounds(data: bytes) -> tuple[int, int]:
 
 def _impostor(fingerprint: str, why: str) -> Unavailable:
     return Unavailable(
-        f"The server's certificate does not match fingerprint {fingerprint}: {why}. No "
-        "credentials were sent. Check the address, or ask an admin for the current connection "
+        f"The server's certificate does not match fingerprint {fingerprint}, because {why}. "
+        "No credentials were sent. Check the address, or ask an admin for the current connection "
         "string."
     )

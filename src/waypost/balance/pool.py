@@ -114,12 +114,14 @@ class Pool:
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
 
-    def replace(self, records: Iterable[Record]) -> None:
+    def replace(self, records: Iterable[Record], *, excluded: int = 0) -> None:
         """Replace the instances of the pool, and keep the statistics of those that remain.
 
         Args:
             records: All records of the service, including unhealthy instances. The ids must be
                 unique.
+            excluded: The number of instances that the caller's filters left out of ``records``.
+                It is only used to explain why the pool is empty.
         """
         records = sorted(records, key=lambda record: record.instance.id)
         known = {record.instance.id: self._endpoint_of(record) for record in records}
@@ -139,7 +141,7 @@ class Pool:
             for endpoint in set(self.endpoints) - before:
                 endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
         if not self.endpoints:
-            self._why_none = why_none(self._service, records)
+            self._why_none = why_none(self._service, records, excluded)
         self._share_out(now_ns)
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:

@@ -3,11 +3,20 @@
 from collections import Counter
 from collections.abc import Sequence
 
+from waypost.errors import with_cause
 from waypost.model import Record, ServiceName
 
 
-def why_none(service: ServiceName, records: Sequence[Record]) -> str:
-    """Return a message that explains why none of the records can be picked, and how to fix it."""
+def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0) -> str:
+    """Return a message that explains why none of the records can be picked, and how to fix it.
+
+    ``excluded`` is the number of instances that filters left out of ``records``.
+    """
+    if excluded and not records:
+        return (
+            f"No instance of {service} matches the filters ({excluded} registered). Check the "
+            "filters, or use fewer of them."
+        )
     if not records:
         return (
             f"No instance of {service} is registered. Start a provider, or check the service name "
@@ -21,9 +30,10 @@ def why_none(service: ServiceName, records: Sequence[Record]) -> str:
         )
     counts = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
     worst = next(record for record in records if _kind(record) != "drained")
-    reason = f"; {worst.instance.id}: {worst.why}" if worst.why else ""
+    example = f"Instance {worst.instance.id!r} is {worst.health}"
+    reason = f" {with_cause(example, worst.why)}" if worst.why else ""
     return (
-        f"No instance of {service} is healthy ({counts}{reason}). Fix the failing health checks, "
+        f"No instance of {service} is healthy ({counts}).{reason} Fix the failing health checks, "
         "or wait for an instance to recover."
     )
 

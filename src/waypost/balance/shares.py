@@ -48,7 +48,7 @@ def assign_shares(
                 f"not ejected because too few instances remain, although {endpoint.why_ejected}"
             )
             if (room := room - 1) >= 0:
-                endpoint.share, endpoint.why = 0.0, f"ejected: {endpoint.why_ejected}"
+                endpoint.share, endpoint.why = 0.0, f"ejected because {endpoint.why_ejected}"
             continue
         step = 1 + (now_ns - endpoint.joined_ns) * _SLOW_START_STEPS // SLOW_START_NS
         if step < _SLOW_START_STEPS:

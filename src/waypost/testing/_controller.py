@@ -299,8 +299,9 @@ class RegistryController:
         except TimeoutError:
             records = [record for record in self._records() if record.instance.service == service]
             registered = ", ".join(map(_described, records)) or "none"
+            noun = "instance" if instances == 1 else "instances"
             raise AssertionError(
-                f"Expected {instances} usable instances of {service} within {timeout:g} s, but "
+                f"Expected {instances} usable {noun} of {service} within {timeout:g} s, but "
                 f"found {len(self._select(service))}. Registered instances: {registered}."
             ) from None
         await self.settle()

@@ -196,7 +196,7 @@ async def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Pat
 async def test_a_name_that_is_no_member_cannot_be_removed(tmp_path: Path) -> None:
     async with scenario(tmp_path) as world:
         follower = await world.follower()
-        with pytest.raises(Invalid, match=r"'z' is not a member\. The members are a, b, c"):
+        with pytest.raises(Invalid, match=r"'z' is not a member\. The members are 'a', 'b', 'c'"):
             await follower.registry.cluster(ClusterRequest("remove", "z"))
 
 

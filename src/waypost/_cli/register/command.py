@@ -442,8 +442,8 @@ class _Provider:
         except TimeoutError:
             warn("The instance was not drained because the registry is not responding.")
             return
-        seen = drained.watchers - drained.unseen
-        self._report("drained", f"Drained, confirmed by {seen} of {drained.watchers} watchers.")
+        confirmation = output.confirmation_text(drained.watchers, drained.unseen)
+        self._report("drained", f"Drained, {confirmation}.")
         if self._program is not None:
             await asyncio.sleep(self._linger_s)
 

@@ -43,7 +43,8 @@ from waypost.errors import Denied, Invalid
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service
 
 NEEDS_TOKEN: Final = (
-    "Set $WAYPOST to a connection string with a token, such as 'wpt_...@host:port'."
+    "Get a token from 'waypost allow'. For Waypost clients, set $WAYPOST to the entire connection "
+    "string that it prints. Over HTTP, send the header 'Authorization: Bearer TOKEN'."
 )
 _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
@@ -117,26 +118,49 @@ def may_request(identity: Identity, kind: int, service: ServiceName = "") -> boo
 
 
 def denied(identity: Identity, what: str) -> OperationDenied:
-    """Build the error for an operation that the identity is not allowed to perform."""
+    """Build the error for a forbidden operation. ``what`` is a verb phrase, such as "drain 'a'"."""
     if identity.name in WITHOUT_TOKEN:
-        return OperationDenied(what, f"This operation requires a token: {what}. {NEEDS_TOKEN}")
+        return OperationDenied(what, f"The registry requires a token to {what}. {NEEDS_TOKEN}")
     return OperationDenied(
         what,
-        f"The identity {identity.name!r} lacks permission for this operation: {what}. An admin "
-        f"can grant it by running 'waypost allow {identity.name} --replace' with the full list of "
-        "grants.",
+        f"The identity {identity.name!r} lacks permission to {what}. An admin can grant it by "
+        f"running 'waypost allow {identity.name} --replace' with the full list of grants.",
     )
 
 
+_ACTIONS: Final[dict[type[Command | Operation], str]] = {
+    Register: "register {}",
+    Deregister: "deregister instances of {}",
+    SetHealth: "change the health of {}",
+    Attach: "open or renew this session",
+    Detach: "end this session",
+    PutCheck: "set the health checks of {}",
+    DropCheck: "remove the health checks of {}",
+    ReportCheck: "report check results for {}",
+    PutNode: "register a node",
+    DropNode: "deregister a node",
+    FireEvent: "fire an event",
+    PutKey: "write the key {}",
+    DropKey: "delete the key {}",
+    OpenLockSession: "create a lock session",
+    CloseLockSession: "destroy this lock session",
+    Transact: "run every operation in this transaction",
+}
+"""The verb phrase for each command that a non-admin can be granted."""
+
+
 def what_it_does(command: Command | Operation) -> str:
-    """Describe a command and its services or keys for use in an error message."""
+    """Describe a command and its services or keys as a verb phrase for an error message."""
     if isinstance(command, RegisterChecked):
         command = command.register
     names = [getattr(command, "service", ""), getattr(command, "key", "")]
     if isinstance(command, Register):
         names = [command.instance.service, *_aliases(command.instance)]
     shown = " and ".join(repr(name[:200]) for name in dict.fromkeys(names) if name)
-    return f"{type(command).__name__} {shown}".rstrip()
+    if isinstance(command, DropKey) and command.is_prefix:
+        return f"delete the keys under {shown}" if shown else "delete all keys"
+    action = _ACTIONS.get(type(command), "perform this admin operation")
+    return action.format(shown or "a node")  # Only a node check has no service or key.
 
 
 # Services

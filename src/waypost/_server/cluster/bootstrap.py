@@ -45,7 +45,7 @@ from waypost._server.transport.peer_frames import (
     Invited,
 )
 from waypost._server.transport.port import NativePort
-from waypost.errors import ProtocolViolation, Unavailable, WaypostError
+from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_cause
 
 log = logging.getLogger("waypost.cluster")
 
@@ -155,8 +155,11 @@ class _ClusterSearch:
         """A message that lists the nodes that this node is waiting for, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
         who = ", ".join(missing) or ", ".join(self.node.seeds) or min(self.node.members)
-        why = "; ".join(f"{at}: {what}" for at, what in sorted(self._problems.items()))
-        return f"Waiting for {who} to start." + (f" Last errors: {why}" if why else "")
+        causes = (
+            with_cause(f"The last request to {address} failed", problem)
+            for address, problem in sorted(self._problems.items())
+        )
+        return " ".join([f"Waiting for {who} to start.", *causes])
 
     @property
     def _known_names(self) -> set[str]:
@@ -292,7 +295,7 @@ class _OneQuestion(asyncio.Protocol):
                         raise error_of(wire.decode_fault(body))
                     return decode(body)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Unavailable(f"The server is not a Waypost node ({error}).") from None
+            raise Unavailable(with_cause("The server is not a Waypost node", error)) from None
         raise ConnectionResetError("The connection closed without a response.")
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from waypost._server.pki.cluster_secret import (
 )
 from waypost._server.pki.node_keys import NodeKeys, secret_path
 from waypost._server.transport.peer_frames import Invited
-from waypost.errors import Invalid, Unavailable
+from waypost.errors import Invalid, Unavailable, with_cause
 
 log = logging.getLogger("waypost.cluster")
 
@@ -75,10 +75,13 @@ async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
                     address, invite.fingerprint, Invited(invite.token, name, request)
                 )
             except (OSError, Unavailable) as error:
-                complaint = f"{address}: {str(error) or 'no response'}"
+                complaint = with_cause(
+                    f"Waiting for the node at {address} to accept the invite",
+                    str(error) or "no response",
+                )
                 if complaint not in complaints:
                     complaints.add(complaint)
-                    log.warning("Waiting for a node to accept the invite (%s).", complaint)
+                    log.warning(complaint)
                 await asyncio.sleep(RETRY_S)
             else:
                 previous = ClusterSecret(admitted.previous) if admitted.previous else None

@@ -450,4 +450,4 @@ def _peer(hello: PeerHello) -> Peer:
 
 
 def _names(members: dict[int, Peer]) -> str:
-    return ", ".join(sorted(peer.name for peer in members.values()))
+    return ", ".join(sorted(repr(peer.name) for peer in members.values()))

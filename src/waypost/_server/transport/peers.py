@@ -44,7 +44,7 @@ from waypost._server.transport.peer_frames import (
     PEER_WELCOME,
     PeerHello,
 )
-from waypost.errors import Invalid, ProtocolViolation, WaypostError
+from waypost.errors import Invalid, ProtocolViolation, WaypostError, with_cause
 
 log = logging.getLogger("waypost.cluster")
 
@@ -283,7 +283,7 @@ class Peers:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             _refuse(
                 transport,
-                Invalid(f"The peer's hello message is malformed: {error}.", field="hello"),
+                Invalid(with_cause("The peer's hello message is malformed", error), field="hello"),
             )
             return
         except WaypostError as error:

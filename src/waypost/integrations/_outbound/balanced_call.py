@@ -133,7 +133,8 @@ class BalancedCall(ABC, Generic[_R]):
                     AttemptReport(service.pool.explain(None), type(error).__name__)
                 )
                 self._report.gave_up = str(error)
-            raise self.no_instance(f"{service.name}: {error}") from error
+            problem = "" if error is none else f"Cannot resolve {service.name!r}. "
+            raise self.no_instance(f"{problem}{error}") from error
 
     @property
     def has_others(self) -> bool:

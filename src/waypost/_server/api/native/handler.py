@@ -90,6 +90,14 @@ _LISTED_AT_ONCE: Final = 2_000
 For a larger catalog, the list is built in a task that yields to the event loop, so that other
 requests are not delayed.
 """
+_ADMIN_ACTIONS: Final = {
+    wire.CLUSTER: "view or change cluster members",
+    wire.BACKUP: "take a snapshot",
+    wire.ACCESS: "manage identities and authentication",
+    wire.AUDIT: "read the audit log",
+    wire.SIGHTINGS: "read the access log",
+}
+"""The verb phrase that a permission error uses for each request that requires an admin."""
 _PER_SERVICE_REQUESTS: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
 """The request kinds whose permission check depends on the service, and therefore runs after the
 body has been decoded.
@@ -347,7 +355,7 @@ class RequestHandler:
     def _request(self, kind: int, frame_id: int, body: bytes) -> None:
         send = self._connection.send
         if kind not in _PER_SERVICE_REQUESTS:
-            self._require(kind, f"send a request of kind {kind}")
+            self._require(kind, _ADMIN_ACTIONS.get(kind, "send this request"))
         match kind:
             case wire.PONG:
                 self._connection.echoed = frame_id or self._connection.echoed
@@ -683,7 +691,7 @@ class RequestHandler:
     def _verify(self, frame_id: int, verify: wire.Verify) -> None:
         registry, client_address = self._registry, self._client_address
         service = validate_service(verify.service)
-        self._require(wire.VERIFY, "verify", service)
+        self._require(wire.VERIFY, "test the reachability of", service)
         self._respond_later(
             frame_id,
             wire.VERIFIED,

@@ -213,4 +213,4 @@ class NativeWatches:
 def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:
     """Raise ``Denied`` if the principal is not allowed to watch the named service."""
     if principal is not None and not reads.across_sites().catalog.shows(name):
-        raise denied(principal.identity, f"watch {name!r}" if name else "watch")
+        raise denied(principal.identity, f"watch {name!r}" if name else "watch all services")

@@ -48,7 +48,7 @@ from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.transport.dialer import NotDialled
-from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError
+from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError, with_cause
 from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service
 
 DIAL_BACK_S: Final = 0.25
@@ -316,7 +316,7 @@ async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
     """
     is_ready, why = call.registry.is_ready()
     if not is_ready:
-        raise NotReady(f"The node is not ready: {why}")
+        raise NotReady(with_cause("The node is not ready", why))
     return json_response(Ready())
 
 

@@ -33,7 +33,14 @@ from waypost._protocol.identities import (
     covers,
     sha256_of,
 )
-from waypost._server.catalog.permissions import denied, may, may_request, subject_of, what_it_does
+from waypost._server.catalog.permissions import (
+    NEEDS_TOKEN,
+    denied,
+    may,
+    may_request,
+    subject_of,
+    what_it_does,
+)
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
@@ -48,10 +55,7 @@ _PERMISSION_CACHE_MAX: Final = 1_024
 
 Most clients write to only a few services, and the limit bounds the memory that the rest can use.
 """
-_NO_TOKEN: Final = (
-    "Authentication required. Set $WAYPOST to the connection string printed by 'waypost allow' "
-    "('wpt_...@host:port')."
-)
+_NO_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 _UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. Ask an "
     "admin to create a new token with 'waypost rotate' or 'waypost allow'."

@@ -246,6 +246,7 @@ class KeyOperations:
                 "Split it across several keys.",
                 field="value",
             )
+        require(command)  # Check first, or the key lookup below would report a denied read.
         self._require_room([command])
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:

@@ -373,7 +373,7 @@ class NodeRegistry:
         Raises:
             NotDialled: This node may not connect to the address for the client at ``seen_as``.
         """
-        require_request(wire.VERIFY, "verify", service)
+        require_request(wire.VERIFY, "test the reachability of", service)
         instance = self._visible().record(service, instance_id).instance
         return await self._reachability.test(instance.host, instance.port, seen_as)
 

@@ -130,8 +130,8 @@ class LinearizableReads:
         """Fail the reads that have timed out, and schedule the timer for the next deadline."""
         now = self._timers.time()
         late = Unavailable(
-            f"No quorum confirmed the read within {BARRIER_TIMEOUT_S:g} s. Try again, or omit "
-            "'linearizable' to read this node's local data."
+            f"No quorum responded within {BARRIER_TIMEOUT_S:g} s. Check that a majority of the "
+            "members are running and can reach each other, then try again."
         )
         _fail([waiter for waiter in self._present + self._next if waiter[0] <= now], late)
         self._present = [waiter for waiter in self._present if not waiter[1].done()]
