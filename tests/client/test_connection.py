@@ -179,7 +179,10 @@ async def test_an_answer_that_comes_too_late_is_ignored() -> None:
 
 @pytest.mark.parametrize(
     ("garbage", "cause"),
-    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "^That is an HTTP port"), (b"\xff" * 64, "bad frame")],
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "^That is an HTTP port"),
+        (b"\xff" * 64, "violated the protocol"),
+    ],
 )
 async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(
     garbage: bytes, cause: str

@@ -252,7 +252,9 @@ class Connection(asyncio.Protocol):
                 self._take(*frame)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
             is_http = data.startswith(b"HTTP/")
-            self.abort(_HTTP_PORT if is_http else with_cause("The server sent a bad frame", error))
+            self.abort(
+                _HTTP_PORT if is_http else with_cause("The server violated the protocol", error)
+            )
 
     def pause_writing(self) -> None:
         """Pause new requests, because the node is reading more slowly than the client writes."""

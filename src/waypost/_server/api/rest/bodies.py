@@ -683,7 +683,7 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
     except msgspec.ValidationError as error:
         raise _field_error(str(error), body, kind) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Invalid(f"The request body is not valid JSON ({error}).", field="body") from None
+        raise Invalid(f"The request body is not valid JSON. {error}.", field="body") from None
     except RecursionError:
         raise Invalid("The request body is nested too deeply.", field="body") from None
 
