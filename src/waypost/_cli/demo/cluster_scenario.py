@@ -144,7 +144,7 @@ class _ClusterScenario:
 
     async def _kill_the_leader(self) -> None:
         screen, writer = self._screen, self._writer
-        before = await self._fetch_status()
+        before = await self._until_led(but="")
         victim = self._members[before.leader]
         pid = victim.process.pid
         screen.act(f"2. Kill the leader, node {before.leader}, under load (kill -9 {pid})")
@@ -169,7 +169,7 @@ class _ClusterScenario:
 
     async def _switch(self, engine: str) -> None:
         screen, writer = self._screen, self._writer
-        before = await self._fetch_status()
+        before = await self._until_led(but="")
         number = {"paxos": 3, "raft": 4}[engine]
         screen.act(f"{number}. Switch the running cluster from {before.engine} to {engine}")
         began = time.monotonic()
@@ -194,7 +194,7 @@ class _ClusterScenario:
 
     async def _replace_a_lost_disk(self) -> None:
         screen, processes = self._screen, self._processes
-        before = await self._fetch_status()
+        before = await self._until_led(but="")
         lost = next(name for name in sorted(self._members) if name != before.leader)
         screen.act(f"5. Kill node {lost}, delete its data, and replace it with node d")
         began = time.monotonic()
