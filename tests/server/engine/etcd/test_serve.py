@@ -60,10 +60,10 @@ def test_instance_registered_at_one_process_resolves_at_the_others(etcd: EtcdSer
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["--etcd", "http://127.0.0.1:1"], "add --name"),
-        (["--name", "a", "--etcd", "http://127.0.0.1:1", "--memory"], "leave out"),
+        (["--etcd", "http://127.0.0.1:1"], "Add --name"),
+        (["--name", "a", "--etcd", "http://127.0.0.1:1", "--memory"], "Remove --data-dir"),
         (["--name", "a", "--etcd", "127.0.0.1:1"], "Use http://host:port"),
-        (["--name", "a", "--etcd-user", "x"], "add --etcd URL"),
+        (["--name", "a", "--etcd-user", "x"], "require --etcd URL"),
         (["--name", "a", "--etcd", "http://h:1", "--etcd-user", "x"], "--etcd-password-file"),
     ],
 )
