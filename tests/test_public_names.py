@@ -120,3 +120,13 @@ def test_a_name_that_is_not_there_is_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="no attribute 'Nonsense'"):
         _ = waypost.Nonsense  # type: ignore[attr-defined]
     assert {"connect", "ServiceRegistry", "__version__"} <= set(dir(waypost))
+
+
+def test_missing_library_error_has_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "httpx", None)
+    monkeypatch.delitem(sys.modules, "waypost.integrations.httpx", raising=False)
+
+    with pytest.raises(ModuleNotFoundError) as caught:
+        _ = waypost.httpx
+
+    assert "pip install './waypost[httpx]'" in str(caught.value)

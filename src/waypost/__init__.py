@@ -123,8 +123,9 @@ def __getattr__(name: str) -> object:
         try:
             return import_module(f"waypost.integrations.{name}")
         except ModuleNotFoundError as error:
-            error.add_note(f"To use waypost.{name}, install Waypost with the [{name}] extra.")
-            raise
+            from waypost._client.extras import missing_integration
+
+            raise missing_integration(name, error) from error
     if name not in _HOMES:
         raise AttributeError(f"module 'waypost' has no attribute {name!r}")
     value: object = getattr(import_module(_HOMES[name]), name)

@@ -184,6 +184,7 @@ class ServiceRegistry:
         Raises:
             Invalid: An argument is invalid.
             Rejected: The registry rejected the instance.
+            Denied: ``wait`` is set, and the token may not register this service.
             Unavailable: The client is closed, or ``wait`` is set and the registry did not
                 acknowledge the instance in time.
         """
@@ -364,6 +365,7 @@ class ServiceProvider:
         Raises:
             Invalid: An argument of the constructor is invalid.
             Rejected: The registry rejected the instance.
+            Denied: ``wait`` is set, and the token may not register this service.
             Unavailable: ``wait`` is set, and the registry did not acknowledge the instance in time.
         """
         if self._registry is None:

@@ -156,3 +156,51 @@ def test_the_first_admin_can_be_made_by_who_reads_the_data_directory_and_the_tra
         assert only.out.count("\n") == 1
     finally:
         thread.stop()
+
+
+def test_resolve_reports_a_revoked_token_instead_of_the_cached_result(
+    world: World, admin: str
+) -> None:
+    token = world.run("allow", "db", server=admin).out.strip()
+    assert world.run("register", "db", "--port", "9", "--ttl", "0", server=admin).code == 0
+    assert world.run("resolve", "db", server=token).code == 0
+    assert world.run("revoke", "db", server=admin).code == 0
+
+    result = world.run("resolve", "db", server=token)
+
+    assert (result.code, result.out) == (4, "")
+    assert "token" in result.err
+
+
+@pytest.mark.parametrize("ttl", ["0", "10s"])
+@pytest.mark.parametrize("grant", ["--register", "--resolve"])
+def test_register_without_the_grant_fails_without_retrying(
+    world: World, admin: str, grant: str, ttl: str
+) -> None:
+    token = world.run("allow", "db", grant, "db", server=admin).out.strip()
+    assert world.run("secure", "--enforce", server=admin).code == 0
+
+    result = world.run("register", "web", "--port", "9", "--ttl", ttl, server=token)
+
+    assert result.code == 4, result
+    (line,) = result.err.splitlines()
+    assert "lacks permission" in line
+    assert "Tried" not in line
+
+
+def test_wrapped_program_is_registered_once_the_grant_is_added(
+    world: World, admin: str, open_server: str
+) -> None:
+    token = world.directory / "token"
+    token.write_text(OWN)
+    allow = ("allow", "db", "--token-file", str(token))
+    assert world.run(*allow, server=admin).code == 0
+    assert world.run("secure", "--enforce", server=admin).code == 0
+    port = open_server.rpartition(":")[2]  # Any port that accepts connections will do.
+    register = ("register", "web", "--port", port, "--json", "--", "sleep", "60")
+
+    with world.running(*register, server=f"{OWN}@{open_server}") as wrapper:
+        wrapper.wait_for_error("will be retried")
+        assert world.run(*allow, "--register", "web", "--replace", server=admin).code == 0
+
+        assert wrapper.line()["event"] == "registered"

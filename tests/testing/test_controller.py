@@ -332,3 +332,12 @@ def test_the_plain_classes_use_it_without_being_told(waypost_registry: Temporary
         waypost_registry.clock.advance(10)
 
         assert {consumer.get_service_url("orders") for _ in range(10)} == {"http://127.1.0.2:9001"}
+
+
+def test_errors_are_not_chained_to_the_event_loop_check(
+    waypost_registry: TemporaryRegistry,
+) -> None:
+    with pytest.raises(waypost.UnknownInstance) as caught:
+        waypost_registry.kill("nope")
+
+    assert caught.value.__context__ is None

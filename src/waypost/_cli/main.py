@@ -51,8 +51,14 @@ COMMANDS: Final = {
     "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
 }
 """The import path of each subcommand. ``--help`` uses this order, with the basic commands first."""
-SERVER_COMMANDS: Final = ("serve", "snapshot", "sync", "demo", "bench")
-"""The commands that require the ``waypost[server]`` extra."""
+SERVER_COMMANDS: Final = {
+    "serve": "Run a registry node.",
+    "snapshot": "Save, inspect and restore backups.",
+    "sync": "Continuously copy instances between two registries.",
+    "demo": "Run a failover demo with live traffic.",
+    "bench": "Benchmark a registry.",
+}
+"""The summaries of the commands that cannot be imported without the ``waypost[server]`` extra."""
 _GC_YOUNG: Final = 50_000
 """The garbage collector's threshold for the youngest generation.
 
@@ -101,7 +107,7 @@ def _unavailable_command(name: str) -> click.Command:
     return click.Command(
         name,
         callback=require_server,
-        short_help="Requires the waypost[server] extra.",
+        short_help=f"{SERVER_COMMANDS[name]} Requires waypost[server].",
         add_help_option=False,
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )

@@ -10,12 +10,13 @@ from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import Word, duration, pair, parse_local_time
 from waypost._cli.terminal import warn
+from waypost._client.registry import core_of
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.static_instances import is_static
 from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 from waypost.balance.refusal import why_none
-from waypost.errors import NoInstance, UnknownService
+from waypost.errors import NoInstance, Unauthenticated, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 
 
@@ -78,7 +79,7 @@ async def resolve(
 
     \b
     Exit codes: 0 success, 1 unknown service, 2 no usable instance,
-    3 registry unavailable and no cached result.
+    3 registry unavailable and no cached result, 4 token or request rejected.
     """
     if policy is not None and not one:
         raise click.UsageError("--policy requires --one.")
@@ -95,6 +96,9 @@ async def resolve(
     result = await registry.resolve(name, meta=dict(meta), **conditions)
     server = click.get_current_context().params["server"]
     if result.source in ("cache", "disk") and not is_static(server):
+        # The client also falls back to its cache if the registry rejects the token.
+        if isinstance(error := core_of(registry).channel.unavailable(), Unauthenticated):
+            raise error
         warn(f"The registry is unreachable. Showing a cached result from {result.age:.0f} s ago.")
     records = result.records
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):

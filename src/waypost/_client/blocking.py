@@ -347,6 +347,8 @@ class BlockingRegistry:
         Raises:
             Invalid: An argument is invalid, or this client has already registered the id.
             Rejected: The registry rejected the instance.
+            Denied: The token may not register this service, and ``wait`` is set or ``ttl`` is 0.
+                Otherwise, the registration stays "pending" until the grant is added.
             Unavailable: The client is closed, or the registration was not acknowledged in time and
                 ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
@@ -421,7 +423,7 @@ class BlockingRegistry:
             The view, which blocks on first use until the instances have been loaded.
 
         Raises:
-            Invalid: The service name or the policy is invalid.
+            Invalid: An argument is invalid.
             Unavailable: The client is closed.
         """
         return BlockingService(

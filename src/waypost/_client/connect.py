@@ -3,7 +3,7 @@
 import asyncio
 import os
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.core import open_core
@@ -117,3 +117,14 @@ class Connector:
     def __exit__(self, *_: object) -> None:
         assert self._blocking is not None
         self._blocking.close()
+
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
+
+        def __getattr__(self, name: str) -> object:
+            if name.startswith("_") or not hasattr(Registry, name):
+                raise AttributeError(f"'Connector' object has no attribute {name!r}")
+            raise AttributeError(
+                f"waypost.connect() returns a context manager, which has no {name}() method. Use "
+                "'with waypost.connect() as registry', 'async with', or "
+                "'waypost.connect().blocking()' to get a client."
+            )

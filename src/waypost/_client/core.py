@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from waypost._client.arguments import query_of
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
 from waypost._client.live_views import ChangeQueue, LiveViews
@@ -30,7 +31,6 @@ from waypost.balance import PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import (
-    Query,
     ServiceName,
     validate_service,
 )
@@ -103,7 +103,7 @@ class ClientCore:
         """Return the ``LiveService`` for these arguments, creating and caching it on first use."""
         validate_policy(policy)
         name = validate_service(name)
-        query = Query("any", tuple(tags), zone, version, dict(meta or {}))
+        query = query_of("any", tags, zone, version, meta)
         near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
         key = (
             name,

@@ -58,6 +58,7 @@ class DesiredInstance:
         "has_been_sent",
         "health",
         "instance",
+        "is_denial_final",
         "is_still",
         "missed_at",
         "newer",
@@ -94,6 +95,8 @@ class DesiredInstance:
         self.newer = 0
         """The incarnation number with which another process re-registered this id, or 0."""
         self.has_been_sent = False
+        self.is_denial_final = False
+        """Whether a missing grant ends the registration, instead of leaving it pending."""
         self.state: RegistrationState = "pending"
         self.error: WaypostError | None = None
         """The error that ended the registration, if any."""

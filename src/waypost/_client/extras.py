@@ -1,4 +1,4 @@
-"""Checks whether the optional dependencies of ``waypost[server]`` are installed."""
+"""Checks for the optional dependencies of the server and the integrations."""
 
 from importlib.util import find_spec
 from typing import Final
@@ -27,3 +27,12 @@ def require_server() -> None:
     """Raise ``Rejected`` if the server cannot run here. Call this before importing the server."""
     if problem := server_problem():
         raise Rejected(problem)
+
+
+def missing_integration(name: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
+    """Return a copy of an integration's import error that includes the install command."""
+    return ModuleNotFoundError(
+        f"waypost.{name} requires the module {error.name!r}, which is not installed. Run "
+        f"pip install './waypost[{name}]', where ./waypost is your clone of the repository.",
+        name=error.name,
+    )

@@ -15,6 +15,13 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.arguments import (
+    validate_checks,
+    validate_choice,
+    validate_meta,
+    validate_tags,
+    validate_types,
+)
 from waypost._client.check import Check, checks_for
 from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, RegistrationState
 from waypost._client.session import GOODBYE_S, ClientSession
@@ -23,6 +30,7 @@ from waypost._protocol import wire
 from waypost._protocol.agents.descriptions import chunks_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import (
+    HEALTHS,
     ID_CHARS_MAX,
     Health,
     Instance,
@@ -95,6 +103,7 @@ class Registration:
             Superseded: Another process has registered the same id.
             Rejected: The instance has been deregistered, or the registry rejected the change.
         """
+        validate_choice("health", health, HEALTHS)
         validate_why(why)
         self._session.desired_state.alter(self._desired, health=health, why=why)
         await self._until_acknowledged()
@@ -133,15 +142,16 @@ class Registration:
             "weight": weight,
             "zone": zone,
             "version": version,
-            "tags": None if tags is None else tuple(tags),
-            "meta": None if meta is None else chunks_in(self.instance.meta) | dict(meta),
+            "tags": None if tags is None else validate_tags(tags),
+            "meta": None if meta is None else chunks_in(self.instance.meta) | validate_meta(meta),
         }
         changes = {field: value for field, value in given.items() if value is not None}
+        validate_types(**changes)
         instance = msgspec.structs.replace(self.instance, **changes)
         instance = validate_instance(instance)
-        all_checks = None if checks is None else tuple(checks)
+        all_checks = validate_checks(checks)
         # Validate the checks now, so that the caller gets the error.
-        checks_for(instance, self._desired.checks if checks is None else checks)
+        checks_for(instance, self._desired.checks if checks is None else all_checks)
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._until_acknowledged()
 
@@ -270,6 +280,8 @@ class RegistrationRequest:
 
         If ``host`` or ``id`` is None, the corresponding field of ``instance`` is a placeholder.
         """
+        validate_types(ttl=ttl, grace=grace, wait=wait)
+        validate_choice("health", health, HEALTHS)
         self._ttl_ms, self._grace_ms = round(ttl * 1000), round(grace * 1000)
         validate_ttl(self._ttl_ms)
         if wait is not None and wait < 0:
@@ -290,7 +302,7 @@ class RegistrationRequest:
             )
         instance = validate_instance(instance)
         self._client_loop = session.client_loop
-        self._checks = None if checks is None else tuple(checks)
+        self._checks = validate_checks(checks)
         """The health checks, or None if the caller did not specify any."""
         # Validate the checks now, so that the caller gets the error.
         checks_for(instance, self._checks)
@@ -346,6 +358,7 @@ class RegistrationRequest:
             health=self._health,
             checks=self._checks,
         )
+        desired.is_denial_final = self._wait_s is not None
         try:
             if is_reached:
                 await session.settle(desired)
@@ -357,6 +370,7 @@ class RegistrationRequest:
                 desired.instance.id,
                 error,
             )
+        desired.is_denial_final = False
         session.verify(desired)
         return Registration(session, desired)
 

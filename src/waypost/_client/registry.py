@@ -12,6 +12,15 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.arguments import (
+    CONSISTENCIES,
+    query_of,
+    validate_choice,
+    validate_meta,
+    validate_ports,
+    validate_tags,
+    validate_types,
+)
 from waypost._client.check import Check
 from waypost._client.core import ClientCore
 from waypost._client.desired_state import HOST_TO_FIND, error_of
@@ -37,7 +46,6 @@ from waypost.model import (
     HealthFilter,
     Instance,
     LoadReport,
-    Query,
     Record,
     Revision,
     ServiceName,
@@ -179,10 +187,13 @@ class Registry:
         Raises:
             Invalid: An argument is invalid, or this client has already registered the id.
             Rejected: The registry rejected the instance.
+            Denied: The token may not register this service, and ``wait`` is set or ``ttl`` is 0.
+                Otherwise, the registration stays "pending" until the grant is added.
             Unavailable: The client is closed, or the registration was not acknowledged in time and
                 ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
-        meta = dict(meta or {}) | as_meta(mcp, a2a)
+        validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
+        meta = validate_meta(meta) | as_meta(mcp, a2a)
         instance = Instance(
             service,
             id or "to-be-made-up",
@@ -191,9 +202,9 @@ class Registry:
             None if weight is None else float(weight),
             zone,
             version,
-            tuple(tags),
+            validate_tags(tags),
             meta,
-            dict(ports or {}),
+            validate_ports(ports),
         )
         request = RegistrationRequest(
             self._session,
@@ -369,14 +380,18 @@ class Registry:
             The matching instances, with the revision, age and source of the data.
 
         Raises:
-            Invalid: The service name is malformed.
+            Invalid: An argument is invalid.
             Denied: The token may not resolve this service.
             TooStale: The available data is older than ``max_stale``.
             Unavailable: The registry is unreachable and no cached result can be used.
         """
         service = validate_service(service)
-        query = Query(health, tuple(tags), zone, version, dict(meta or {}))
-        stale_ms = -1 if max_stale is None else round(max_stale * 1000)
+        query = query_of(health, tags, zone, version, meta)
+        validate_choice("consistency", consistency, CONSISTENCIES)
+        stale_ms = -1
+        if max_stale is not None:
+            validate_types(max_stale=max_stale)
+            stale_ms = round(max_stale * 1000)
         wants_fresh = consistency != "default" or stale_ms >= 0
         try:
             body = await self._requests.send(
@@ -480,7 +495,7 @@ class Registry:
             ``Service.call`` wait for.
 
         Raises:
-            Invalid: The service name or the policy is invalid.
+            Invalid: An argument is invalid.
             Unavailable: The client is closed.
         """
         live = self._core.service(

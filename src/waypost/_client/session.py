@@ -339,6 +339,11 @@ class ClientSession:
             self._notify_waiters()
             self.push()
             return
+        if isinstance(error, Denied) and due is self._alone and due.desired.is_denial_final:
+            self.desired_state.refused(due, error)
+            self._notify_waiters()
+            self.push()
+            return
         self.desired_state.failed(due)
         if isinstance(error, Denied) and due is self._alone:
             # Keep retrying, because an admin may grant the permission later. Move this instance to
@@ -366,7 +371,7 @@ class ClientSession:
             return kind(f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s.")
         return TimedOut(
             f"The registry did not acknowledge the change to {name} within {timeout_s:g} s. The "
-            "change may still be applied, and the client will keep retrying."
+            "change may still be applied."
         )
 
     def _notify_waiters(self) -> None:

@@ -19,6 +19,7 @@ from typing import Any, Final, Unpack
 
 import httpx2
 
+from waypost._client.extras import missing_integration
 from waypost._protocol.agents.mcp_messages import (
     EVENT,
     READS,
@@ -66,7 +67,10 @@ async def server(
     Yields:
         The read and write streams that the SDK expects from a transport.
     """
-    from mcp.client.streamable_http import streamable_http_client
+    try:
+        from mcp.client.streamable_http import streamable_http_client
+    except ModuleNotFoundError as error:
+        raise missing_integration("mcp", error) from error
 
     url = name if "://" in name else f"http://{name}/mcp"
     timeout = httpx2.Timeout(30, read=300)  # These are the SDK's defaults.

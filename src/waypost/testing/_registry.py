@@ -49,12 +49,14 @@ def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[_Controls, _P], _
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            running = self._running  # pyright: ignore[reportPrivateUsage]
-            return running.thread.submit(method(running.controller, *args, **kwargs)).result()
-        raise RuntimeError(
-            "This call would block the event loop of the test. Use the waypost_async_registry "
-            "fixture or 'async with waypost.testing.registry()'."
-        )
+            pass  # Make the call outside this handler, so that its errors are not chained.
+        else:
+            raise RuntimeError(
+                "This call would block the event loop of the test. Use the waypost_async_registry "
+                "fixture or 'async with waypost.testing.registry()'."
+            )
+        running = self._running  # pyright: ignore[reportPrivateUsage]
+        return running.thread.submit(method(running.controller, *args, **kwargs)).result()
 
     return call
 

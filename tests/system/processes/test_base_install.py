@@ -116,6 +116,16 @@ def test_help_lists_every_command(base: BaseInstall) -> None:
     assert [name for name in COMMANDS if f"\n  {name} " not in result.out] == []
 
 
+def test_help_describes_server_commands_as_a_full_install_does(unix: BaseInstall) -> None:
+    base_help, full_help = (" ".join(each.run("--help").out.split()) for each in (unix, unix.world))
+
+    assert base_help.count(" Requires waypost[server].") == len(SERVER_COMMANDS)
+    assert (
+        base_help.partition("Commands:")[2].replace(" Requires waypost[server].", "")
+        == (full_help.partition("Commands:")[2])
+    )
+
+
 def test_plain_classes_and_integrations_make_calls(base: BaseInstall) -> None:
     result = base.run(code=APPLICATION)
 

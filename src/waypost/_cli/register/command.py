@@ -31,7 +31,7 @@ from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client.check import complete_checks
 from waypost._protocol.host_port import join_host_port
-from waypost.errors import Invalid, Unavailable, WaypostError
+from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 
 WAIT_FOR_PORT_S: Final = 10.0
 """How long to wait for the program to open its port before printing a warning.
@@ -401,7 +401,7 @@ class _Provider:
         while True:
             try:
                 return await registry.register(self._name, **self._details, wait=0)
-            except Unavailable as error:
+            except (Unavailable, Denied) as error:  # The grant may be added later.
                 if self._program is None:
                     raise
                 if not has_warned:

@@ -17,6 +17,13 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from waypost._client import consumer_name
+from waypost._client.arguments import (
+    validate_checks,
+    validate_choice,
+    validate_meta,
+    validate_tags,
+    validate_types,
+)
 from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
 from waypost._client.options import ConnectOptions
@@ -33,7 +40,7 @@ from waypost.integrations._inbound.workers import (
     join_workers,
 )
 from waypost.integrations._options import HookOptions, check_options
-from waypost.model import LoadReport, validate_service
+from waypost.model import HEALTHS, LoadReport, validate_service
 
 log = logging.getLogger("waypost.integrations")
 
@@ -82,6 +89,12 @@ class ServerRegistration:
                 "seconds, or 0.",
                 field="drain",
             )
+        # Validate now, because errors on the background thread would only be logged.
+        validate_types(**{key: value for key, value in details.items() if value is not None})
+        validate_choice("health", details.get("health", "passing"), HEALTHS)
+        validate_tags(details.get("tags", ()))
+        validate_meta(details.get("meta"))
+        validate_checks(details.get("checks"))
         self.details = details
         consumer_name.served.append(self._service)
         self._meter, self._address = meter, registry

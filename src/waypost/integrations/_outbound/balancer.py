@@ -135,6 +135,13 @@ class Balancer:
 
 def router_of(balancer: Balancer | None) -> "CallRouter":
     """Return the router of ``balancer``, or a router with default settings if it is None."""
+    if not isinstance(balancer, Balancer | None):  # pyright: ignore[reportUnnecessaryIsInstance]
+        # Don't show the value, because a connection string may contain a token.
+        raise Invalid(
+            f"The balancer argument must be a Balancer, not {type(balancer).__name__}. To use a "
+            "specific registry, pass waypost.Balancer(registry).",
+            field="balancer",
+        )
     return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
 
 
