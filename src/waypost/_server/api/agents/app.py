@@ -23,10 +23,11 @@ from waypost.errors import Invalid, WaypostError
 
 JSON: Final = "application/json"
 PAGE_MAX: Final = 100
-"""The maximum number of entries per page, the same as in the official MCP registry."""
+"""The maximum number of entries per page. The official MCP registry has the same limit."""
 _CORS: Final = [
     (b"access-control-allow-origin", b"*"),
-    (b"access-control-allow-methods", b"GET, OPTIONS"),  # CORS allows POST without listing it.
+    # POST is not listed, because CORS always allows that method.
+    (b"access-control-allow-methods", b"GET, OPTIONS"),
     (b"access-control-allow-headers", b"Authorization, Content-Type, If-None-Match"),
     (b"access-control-expose-headers", b"ETag"),
 ]
@@ -102,8 +103,8 @@ def origin_of(request: Request) -> str:
     host = request.headers.get("host", "")
     if not _HOST.fullmatch(host):
         raise Invalid(
-            "The Host header is missing or invalid. Set it to name:port, because the "
-            "response contains URLs.",
+            "The Host header is missing or invalid. The server needs this header to build the "
+            "URLs in the response. Set it to name:port.",
             field="host",
         )
     return f"{request.scope['scheme']}://{host}"
@@ -139,7 +140,8 @@ def position_of(field: str, cursor: str, kind: type[_T]) -> _T:
 def read_time_ms(field: str, text: str) -> int:
     """Parse an RFC 3339 timestamp into Unix milliseconds.
 
-    A space before the offset is read as "+", which clients often forget to escape in a URL.
+    A space before the UTC offset is treated as "+". Clients often forget to escape "+" in a URL,
+    and an unescaped "+" is decoded as a space.
     """
     try:
         timestamp = datetime.fromisoformat(re.sub(r" (?=\d\d:\d\d$)", "+", text.upper()))

@@ -34,7 +34,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, none_of
 
 _BODY_BYTES_MAX: Final = 65_536
-"""The size limit for a request body, which only contains a short query."""
+"""The maximum size of a request body. A valid body only contains a short search query."""
 _CODES: Final = {401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED", 404: "NOT_FOUND"}
 _ORDERS: Final = {
     "identifier": "identifier",
@@ -95,7 +95,7 @@ class ArdApi(DirectoryApi):
                 yield ard_entry(latest, origin, self.directory.domain)
 
     async def _published(self, request: Request) -> list[object]:
-        """Return all entries, plus an entry that points to this registry's search API."""
+        """Return the entries of all listed servers and agents, plus one for this registry."""
         own = {
             "identifier": f"urn:air:{self.directory.domain}:waypost:registry",
             "displayName": "Waypost",

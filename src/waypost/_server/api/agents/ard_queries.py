@@ -13,7 +13,10 @@ from waypost.errors import Invalid, none_of
 
 _Scalar = str | float | bool
 _TERMS_MAX: Final = 64
-"""The limit on the terms and values in a filter, which bounds the work per entry."""
+"""The maximum number of terms or values in a filter.
+
+A filter is evaluated for every directory entry, so the limit bounds the cost of a request.
+"""
 _BOUNDED: Final = msgspec.Meta(max_length=_TERMS_MAX)
 _WORD: Final = re.compile(r"[\u3040-\u9fff]|[^\W_\u3040-\u9fff]+")
 """A pattern that matches one word.

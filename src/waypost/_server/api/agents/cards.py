@@ -21,7 +21,8 @@ def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
     given, described = listing.fields(), listing.described
     remote: Card = {"type": "streamable-http"}
     remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
-    # The variables are placeholders in the declared URL, which is replaced below.
+    # Remove the URL template variables. They are unused, because the declared URL is replaced with
+    # the replicas' URLs below.
     remote.pop("variables", None)
     if title := given.pop("title", ""):
         given["title"] = title[:_SUMMARY_CHARS_MAX]
@@ -47,7 +48,8 @@ def agent_card(listing: Listing) -> Card:
     card: Card = {"capabilities": {}, "skills": []}
     card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
     card |= listing.fields()
-    card.pop("signatures", None)  # Replacing the URLs invalidates the signatures.
+    # Remove the signatures, because they no longer match once the card's URLs are replaced.
+    card.pop("signatures", None)
     card.pop("additionalInterfaces", None)
     card["skills"] = [{"description": s["name"], "tags": [s["id"]]} | s for s in card["skills"]]
     interfaces = dict.fromkeys(
@@ -65,7 +67,8 @@ def agent_card(listing: Listing) -> Card:
         for url, binding, version, tenant in interfaces
     ]
     if "url" in card and listing.described.preferred_transport in HTTP_BINDINGS:
-        # A2A 0.3 has a single URL. Use the newest replica, which also supplied the card's fields.
+        # An A2A 0.3 card has only one URL. Use the URL of the newest replica, because the other
+        # fields of the card also come from that replica.
         card["url"] = listing.live[-1].a2a_url(card["url"])
     return card
 

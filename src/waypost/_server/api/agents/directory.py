@@ -22,9 +22,10 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable
 
 DELETED_MAX: Final = 2_048
-"""The number of removed entries to retain for clients that sync incrementally.
+"""The maximum number of removed entries to retain.
 
-The limit keeps a series of short-lived versions from using up memory.
+Clients that sync incrementally need these entries to detect removals. The limit prevents many
+short-lived server versions from exhausting memory.
 """
 _MARKERS: Final = [pack(key) for key in FIRST_KEYS]
 
@@ -59,9 +60,11 @@ class AgentDirectory:
                 yield found
 
     def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
-        """Return the listings for a name whose services pass the ``shows`` filter.
+        """Return the listings of the named MCP server or agent.
 
-        Listings with a live replica come first. Within each group, higher versions come first.
+        ``shows`` returns True for the services that the client may see. Listings of other services
+        are omitted. Listings with a live replica come first, and each group is sorted from the
+        highest version to the lowest.
         """
         for service in {key.service for key in self._by_name.get((protocol, name), ())}:
             self._compare(service)
@@ -80,7 +83,7 @@ class AgentDirectory:
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
 
     async def catch_up(self) -> None:
-        """Apply the changes that have occurred since the previous request."""
+        """Update the directory with the catalog changes made since the previous request."""
         async with self._reading:
             catalog, now_ms = self._reads.catalog, _now_ms()
             revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
@@ -90,9 +93,9 @@ class AgentDirectory:
                     catalog.history.containing(_MARKERS, self._revision)
                 ):
                     if found is not None:
-                        # The leader's clock may be behind this node's. Use at least the time of the
-                        # previous request, so that a client that polls with updated_since does not
-                        # miss the change.
+                        # The change was timestamped by the leader, whose clock may be behind this
+                        # node's clock. Never date a change earlier than the previous request, or a
+                        # client that polls with updated_since could miss the change.
                         self._replay(found[1], max(found[0] or now_ms, self._requested_ms))
                         changed.add(found[1].record.instance.service)
             if has_gap:
@@ -167,7 +170,10 @@ class AgentDirectory:
         return of_service[key]
 
     def _retire(self, key: ListingKey) -> None:
-        """Mark an entry as removed, and discard the oldest removed entry if there are too many."""
+        """Mark an entry as removed.
+
+        If more than ``DELETED_MAX`` removed entries are retained, discard the oldest one.
+        """
         self._deleted[key] = None
         if len(self._deleted) > DELETED_MAX:
             old = next(iter(self._deleted))

@@ -27,9 +27,15 @@ from waypost.model import Instance, InstanceId, Record, ServiceName, validate_se
 
 _SEMANTIC: Final = re.compile(r"v?(\d+(?:\.\d+)*)(?:-([^+]*))?(?:\+.*)?")
 _LABEL_CHARS_MAX: Final = 100
-"""The length at which a label is truncated, so that the server name stays within MCP's limit."""
+"""The maximum length of a label that is derived from a service name.
+
+The label becomes part of an MCP server name, and MCP limits the length of those names.
+"""
 _URL_PUNCTUATION: Final = "%/?:@!$&'()*+,;="
-"""Characters that RFC 3986 allows in a path or a query, and '%' to preserve existing escapes."""
+"""The punctuation characters that are not escaped in a URL.
+
+RFC 3986 allows them in a path or a query. "%" is included to preserve existing escape sequences.
+"""
 
 
 class ListingKey(NamedTuple):
@@ -56,8 +62,8 @@ class AgentReplica(msgspec.Struct, frozen=True):
 
     def mcp_url(self) -> str:
         """Return the URL of the replica's MCP endpoint."""
-        # Take the path from the health check, where it is known to work. Don't use the check's
-        # query string, because it may contain a token.
+        # Use the path of the health check, because a passing check proves that the path works.
+        # Don't use the check's query string, because it may contain a token.
         query = mcp_url_of(self.record.instance, self.described).query
         return self.url(urlsplit(self.check.target).path, query)
 
@@ -73,7 +79,11 @@ class Listing:
     def __init__(self, key: ListingKey, text: str) -> None:
         self.key = key
         self.text = text
-        """The description as JSON. If replicas disagree, the newest live replica is used."""
+        """The JSON description of the server or agent.
+
+        If the replicas have different descriptions, this is the description of the newest live
+        replica.
+        """
         self.described = read_description(key.protocol, text)
         self.published_ms = self.updated_ms = 0
         """The publication and update times in Unix milliseconds, or 0 if the entry was never
@@ -84,7 +94,7 @@ class Listing:
         self.replicas: list[AgentReplica] = []
         """All replicas, including unhealthy and draining ones."""
         self.live: list[AgentReplica] = []
-        """The replicas whose URLs are listed, oldest first."""
+        """The healthy replicas, oldest first. Only their URLs are returned to clients."""
 
     def note(self, text: str, at_ms: int) -> None:
         """Set the description to ``text``, and list the entry if it has a live replica.
@@ -117,7 +127,7 @@ class Listing:
 
 
 def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKey, str]]:
-    """Yield an instance's listing keys with their descriptions, skipping invalid ones."""
+    """Yield a (listing key, description) pair for each valid description of an instance."""
     for protocol in PROTOCOLS:
         text = text_of(instance, protocol)
         if not text and protocol == "mcp" and mcp_path_of(instance):

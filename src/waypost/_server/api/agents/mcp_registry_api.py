@@ -31,13 +31,19 @@ from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.views.interface import ReadView
 
 NAME_PATTERN: Final = "[^/]++/[^/]++"
-"""A pattern for a server name, which has exactly one slash. Clients may percent-encode it."""
+"""The route pattern for a server name.
+
+A server name contains exactly one slash, which clients may percent-encode.
+"""
 
 
 class _ServerVersion(msgspec.Struct, frozen=True):
     listing: Listing
     live: list[AgentReplica]
-    """A snapshot of the live replicas, which can change while the page is being collected."""
+    """A snapshot of the live replicas.
+
+    The listing itself may change while the response is being built.
+    """
     is_latest: bool
     updated_ms: int
 
@@ -68,8 +74,8 @@ def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_Server
     first = {each.key.version: each for each in reversed(listings)}
     updated_ms = 0
     for each in sorted(listings, key=Listing.rank, reverse=True):
-        # Adding or removing a higher version can change the isLatest field of this version. Its
-        # update time therefore includes the updates to all higher versions.
+        # Adding or removing a higher version can change the isLatest field of this version.
+        # Therefore, treat an update to any higher version as an update to this version too.
         updated_ms = max(updated_ms, each.updated_ms)
         if each is first[each.key.version] and (each.is_listed or with_deleted):
             at_ms = updated_ms if each.is_listed else each.updated_ms

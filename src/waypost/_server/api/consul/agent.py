@@ -83,12 +83,12 @@ class Agent:
 
     @property
     def is_server(self) -> bool:
-        """Whether the node is one of the registry's own servers."""
+        """True if the Consul node that the request refers to is a registry server."""
         return self.node in dict(self._call.state.servers())
 
     @property
     def is_registered(self) -> bool:
-        """Whether the node was registered with an address."""
+        """True if the node has an explicit entry, with an address, in the catalog."""
         return self.node in self._call.reads.catalog.nodes.entries
 
     @property
@@ -369,7 +369,8 @@ async def register_service(call: Call) -> BufferedResponse:
     for number, form in enumerate(forms, 1):
         check = _check_of_service(call, agent, want, form, number, len(forms))
         held = known.get(check.id)
-        # If the client chose the check id, another service on the node may already use it.
+        # A check id that the client chose may already belong to another service on the node, so
+        # search the whole node for an existing check.
         if held is None and (form.checkid or form.id):
             held = agent.find_check(check.id)
         commands += put_check(held, (want.service, instance_id, ""), check, form)
@@ -440,9 +441,10 @@ async def node_maintenance(call: Call) -> BufferedResponse:
 
 
 async def _require_record(call: Call, agent: Agent, service_id: str) -> Record:
-    """Return a service on the node, or raise a 404 error.
+    """Return the instance with this service id on the node, or raise a 404 error.
 
-    If the service is missing, catch up with the leader first, in case this server is lagging.
+    This server may be lagging behind the leader. If the instance is not found, wait until the
+    server is up to date and look again before raising the error.
     """
     record = agent.find(service_id)
     if record is None:
@@ -473,10 +475,10 @@ def is_last(catalog: CatalogReader, node: str, removed: int) -> bool:
 
 
 def alias_target(agent: Agent, form: CheckForm) -> str:
-    """Return the ``service/instance`` whose health an alias check mirrors.
+    """Return the ``service/instance`` name of the instance that an alias check refers to.
 
-    If the target is not registered yet, assume that its service name equals its id, which is
-    Consul's default.
+    If that instance is not registered yet, assume that its service name equals its service id,
+    which is Consul's default.
     """
     service_id = form.aliasservice
     if not service_id:
@@ -494,11 +496,12 @@ def put_check(
 
     ``owner`` is the (service, instance id, node) tuple to attach the check to. ``held`` is the
     existing check with the same id on this agent, or None. Check ids are unique per agent, so an
-    existing check is removed from its previous owner. An existing check keeps its status and
-    output, unless the new check is a manual check.
+    existing check is removed from its previous owner. The existing status and output are preserved,
+    unless the new check is a manual check.
     """
     status = read_status(form.status, "critical") if form.status else ""
-    # A manual check is never probed, so it takes its status from the request.
+    # The registry never probes a manual check, so the status in the request must replace the
+    # previous status.
     is_known = held is not None and check.kind != "manual"
     if held is None or (held.service, held.id, held.node) == owner:
         return [PutCheck(*owner, check, "" if is_known else status, form.output)]
@@ -534,7 +537,7 @@ def _check_of_service(
 
 
 def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:
-    """Build a check that the registry runs itself, and verify that the client may add it."""
+    """Build a check for the registry to run, and verify that the client may add the check."""
     check = read_check(form, check_id, name, alias_target(agent, form), call.scripts_on)
     (check,) = call.registry.checks_from(call.sender, (check,))
     return check

@@ -57,9 +57,10 @@ class ConsulApi(HttpApi[Route[Handler]]):
         return seen
 
     def at_once(self, scope: Scope) -> BufferedResponse | None:
-        """Serve the most common request, an unfiltered health query, without starting a task.
+        """Respond to an unfiltered health query synchronously, without starting a task.
 
-        Return None if the request needs the regular handler.
+        This is a fast path for the most common request. Return None for any request that needs the
+        regular handler.
         """
         path: str = scope["path"]
         if (

@@ -38,15 +38,16 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 TIMED: Final = 1 << 50
-"""The lowest time-based index. Smaller indexes are revisions (see the ``spill_over`` module).
+"""The lowest time-based index. Smaller indexes are catalog revisions.
 
-The value is well below 2**53, so that JavaScript clients can represent larger indexes exactly.
+The ``spill_over`` module explains time-based indexes. The value is well below 2**53, so that
+JavaScript clients can represent these indexes exactly.
 """
 AHEAD_S: Final = 2.0
 """The maximum wait for a query whose index is higher than any revision in the cluster.
 
-This happens after a restore from backup. The wait is short so that the client receives a valid
-index soon. It is not zero, because a client that keeps sending its old index would then poll in a
+Clients send such indexes after the cluster is restored from a backup. A short wait gives the client
+a valid index quickly. Without any wait, a client that keeps sending its old index would poll in a
 tight loop.
 """
 JITTER: Final = 16
@@ -57,7 +58,7 @@ As in Consul, a wait is extended by up to 1/16 so that clients don't all time ou
 WAITING_MAX: Final = 20_000
 """The maximum number of queries per node that may block for their full wait time.
 
-Additional queries block for at most ``CROWDED_WAIT_S``, which limits memory use.
+To limit memory use, additional queries block for at most ``CROWDED_WAIT_S``.
 """
 CROWDED_WAIT_S: Final = 1.0
 """The maximum wait once ``WAITING_MAX`` queries are already blocked.
@@ -172,7 +173,7 @@ def remaining(wait_s: float) -> Callable[[], float]:
 
 
 class ServiceTopics:
-    """A factory for ``ServiceTopic`` objects that also wakes their queries when a check changes."""
+    """Creates ``ServiceTopic`` objects and wakes blocked queries when a health check changes."""
 
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
@@ -228,10 +229,10 @@ class ServiceTopic:
         return changes is None or bool(changes)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` whenever the service changes, and return a function that cancels this.
+        """Call ``wake`` whenever the service changes. Return a function that cancels the watch.
 
-        The query is registered as a watcher of the service. An operation that drains an instance
-        waits for all watchers, so it also waits for this query.
+        The blocking query is registered as a watcher of the service. Draining an instance waits
+        until all watchers have been notified, which includes this query.
         """
         stop = self._reads.listen(self._name, WakingReader(wake))
         unwatch = self._services.watch_checks(self._name, wake)
@@ -299,16 +300,17 @@ def _nothing() -> None:
 
 
 class KeyTopic:
-    """A topic for a single key.
+    """The topic that a blocking query for a single key waits on.
 
-    As in Consul, a missing key or a prefix without keys uses the index of the whole key store.
+    As in Consul, the index of a missing key or an empty prefix is the index of the whole key store.
     Creating the key then produces a higher index, and a query with a lower index returns
-    immediately. Clients that poll several prefixes in turn, such as Spring Cloud Consul Config,
-    rely on this so that they don't block on a missing prefix while another prefix changes. For the
-    same reason, a query for a prefix without keys is also woken by changes to neighboring keys.
+    immediately. Some clients, such as Spring Cloud Consul Config, poll several prefixes in turn.
+    They rely on this behavior so that they don't block on an empty prefix while another prefix
+    changes. For the same reason, a query for an empty prefix is also woken by changes to
+    neighboring keys.
 
-    The topic is only woken by relevant changes, so ``has_changed`` returns True after any wakeup.
-    This avoids rescanning a large prefix for every waiting query.
+    Only relevant changes wake the topic, so ``has_changed`` returns True after any wakeup. This
+    avoids rescanning a large prefix for every waiting query.
     """
 
     __slots__ = ("_key", "_reads", "_was_woken")
@@ -431,7 +433,11 @@ class Table:
     is_slow = False
 
     def __init__(self, reads: ReadView, others: Callable[[], Revision]) -> None:
-        """Create the topic. ``others`` returns the revision of any other data the query reads."""
+        """Create the topic.
+
+        ``others`` returns the latest revision of any additional data that the query reads, such as
+        nodes.
+        """
         self._reads = reads
         self._others = others
         self._notified_revision: Revision = -1
@@ -441,7 +447,10 @@ class Table:
         self._wake_task: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
-        """Update the index. This does nothing here, and is overridden by ``DigestTable``."""
+        """Bring the index up to date.
+
+        The base implementation does nothing. ``DigestTable`` overrides it.
+        """
 
     # The Topic interface
 
@@ -457,7 +466,8 @@ class Table:
                 self._reads.listen("", self),
                 self._reads.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
             ]
-            # Check right away, because the catalog may have changed since the last refresh.
+            # Schedule a refresh now, because the catalog may have changed while no query was
+            # watching.
             self._soon()
         self._wakes[wake] = None
 
@@ -522,7 +532,8 @@ class DigestTable(Table):
         self._seen: Revision = -1
         """The revision up to which all changes have been processed.
 
-        A refresh yields to other tasks, so it may also pick up some later changes.
+        Some later changes may also have been processed, because other tasks can modify the catalog
+        during a refresh.
         """
         self._refreshing = asyncio.Lock()
 

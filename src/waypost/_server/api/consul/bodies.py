@@ -75,8 +75,11 @@ def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed"
         raise ConsulError(400, f"{prefix}: json: {error}") from None
 
 
-# Below, ``Any`` is a JSON value whose shape depends on the form and is only known at run time.
-@cache  # Cached because inspecting the types is about 100 times slower than converting a body.
+# The functions below use ``Any`` for JSON values, because the structure of a value is only known at
+# run time.
+# The result is cached, because inspecting the types takes about 100 times longer than converting a
+# body.
+@cache
 def _folder_of(form: Any) -> Callable[[Any], Any]:
     """Return a function that normalizes a JSON value so that it can be converted to ``form``.
 
@@ -175,7 +178,10 @@ class CheckForm(msgspec.Struct):
     type: str = ""
     exposedport: int = 0
     definition: dict[str, Any] = {}
-    """For catalog checks, the probe that an external monitor such as Consul ESM should run."""
+    """The probe that an external monitor, such as Consul ESM, should run.
+
+    This field is only used for checks that are registered through the catalog endpoints.
+    """
 
     @property
     def is_empty(self) -> bool:
@@ -197,10 +203,11 @@ def read_status(text: str, otherwise: CheckStatus) -> CheckStatus:
 def read_check(
     form: CheckForm, check_id: str, name: str, alias: str = "", scripts_on: NodeName = ""
 ) -> Check:
-    """Build a check from its definition.
+    """Build a check from the definition that a client sent.
 
-    ``alias`` is the instance whose health an alias check mirrors. A script check is rejected unless
-    ``scripts_on`` names the node that may run scripts for this client.
+    For an alias check, ``alias`` is the instance whose health the check mirrors. ``scripts_on`` is
+    the node that may run this client's script checks. If ``scripts_on`` is empty, script checks are
+    rejected.
     """
     try:
         reap_ms = min(_ms(form.deregistercriticalserviceafter), DEREGISTER_AFTER_MS_MAX)
@@ -226,7 +233,8 @@ def read_check(
             headers={
                 key: ", ".join(values)
                 for key, values in form.header.items()
-                # Drop headers such as Content-Length. Consul's agent overrides them too.
+                # Drop framing headers such as Content-Length. Consul's agent does not use the
+                # client's values for them either.
                 if key.lower() not in FRAMING
             },
             body=form.body,
@@ -340,8 +348,8 @@ def _bounded(ms: int, least_ms: int, most_ms: int) -> int:
 def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
     """Return the check's timeout in milliseconds, applying Consul's defaults if none is given.
 
-    A result of 0 selects Waypost's default timeout, which is capped at the check interval. Consul's
-    default has no such cap, so it is set explicitly for short intervals.
+    A result of 0 selects Waypost's default timeout, which is capped at the check interval. Consul
+    does not cap its default timeout, so a check with a short interval gets an explicit timeout.
     """
     if given_ms > 0:
         return min(given_ms, INTERVAL_MS_MAX)
@@ -427,7 +435,7 @@ class AddressForm(msgspec.Struct):
 
 
 class PortForm(msgspec.Struct):
-    """One of a service's named ports, which were added in Consul 1.22."""
+    """A named port of a service. Consul added named ports in version 1.22."""
 
     name: str = ""
     port: int = 0
@@ -435,14 +443,14 @@ class PortForm(msgspec.Struct):
 
 
 class LocalityForm(msgspec.Struct):
-    """The region and zone of a service, which were added in Consul 1.17."""
+    """The region and zone of a service. Consul added these fields in version 1.17."""
 
     region: str = ""
     zone: str = ""
 
 
 class ConnectForm(msgspec.Struct):
-    """The service mesh settings of a service."""
+    """The service mesh (Consul Connect) settings in a service definition."""
 
     native: bool = False
     sidecarservice: Any = None
@@ -480,7 +488,7 @@ class ServiceForm(msgspec.Struct):
 
 
 class WantedService(msgspec.Struct, frozen=True):
-    """A service definition that has passed all validation that does not need the catalog."""
+    """A service definition that has been validated, except for checks that require the catalog."""
 
     name: str
     """The service name as spelled by the client."""
@@ -535,9 +543,10 @@ class WantedService(msgspec.Struct, frozen=True):
 
 
 def without_odd_weights(form: ServiceForm) -> ServiceForm:
-    """Drop invalid weights, so that the default of 1 applies, as in Consul's catalog.
+    """Return the form without its weights if they are invalid.
 
-    Consul's Go client always sends weights, and they are 0 if the application did not set them.
+    The default weight of 1 then applies, as in Consul's catalog. This is needed because Consul's Go
+    client sends weights of 0 when the application has not set any.
     """
     return form if _are_weights(form) else msgspec.structs.replace(form, weights=None)
 

@@ -47,9 +47,9 @@ from waypost.model import PLAIN_QUERY, Revision
 
 JSON: Final = b"application/json"
 LEADER_AGE_MS_MAX: Final = 500
-"""How long a leader keeps reporting itself as the leader after it last reached a quorum.
+"""The time for which a leader still reports itself as leader after its last quorum contact.
 
-After this time another node may have been elected, and a Consul leader would have stepped down.
+After this time, another node may have been elected, and a Consul leader would have stepped down.
 """
 AGE_S_MAX: Final = 365 * 24 * 3600
 """The maximum data age reported in response headers.
@@ -95,13 +95,13 @@ class Call:
         """The client's IP address."""
         self._request = request
         self._age_ms = 0
-        """The age in milliseconds of any response data that was replicated from other sites."""
+        """The age, in milliseconds, of the response data that was replicated from other sites."""
 
     @property
     def scripts_on(self) -> NodeName:
         """This node's name if the client may add script checks, otherwise an empty string.
 
-        Only clients on the same machine may add them.
+        Only clients on the same machine as this node may add script checks.
         """
         sender = self.sender
         return self.registry.scripts_on if sender and is_loopback(sender) else ""
@@ -141,10 +141,10 @@ class Call:
         return max(index, topic.index())
 
     async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """Wait like ``read`` does, for a service whose instances may come from other sites.
+        """Wait until a query for a service can be answered, as ``read`` does for a topic.
 
-        Return the index, the resolved service name, and the ``ConsulState`` of each site to read
-        from.
+        The service's instances may come from other sites. Return the index for the response, the
+        resolved service name, and the ``ConsulState`` of each site to read from.
         """
         state, query = self.state, self.query
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
@@ -163,7 +163,10 @@ class Call:
         return index, found.service, states if found.instances else []
 
     async def read_digests(self, table: DigestTable) -> Revision:
-        """Refresh ``table``, block until it changes as ``read`` does, and return the index."""
+        """Run a blocking query on ``table`` and return the index for the response.
+
+        The table is refreshed before and after the wait.
+        """
         if self.query.index:
             await table.refresh()
         index = await self.read(table)
@@ -171,7 +174,10 @@ class Call:
         return max(index, table.index())
 
     async def hold(self, topic: Topic, since: Revision, wait_s: float) -> Revision:
-        """Wait until the topic changes after ``since`` or ``wait_s`` elapses. Return its index."""
+        """Wait until the topic changes after revision ``since`` or ``wait_s`` seconds elapse.
+
+        Return the index for the response.
+        """
         return await self.state.waits.hold(topic, since, wait_s, self._request.receive)
 
     async def _make_fresh(self) -> None:
@@ -220,7 +226,7 @@ class Call:
                 await self.reads.make_fresh(Resolve("", PLAIN_QUERY, min_revision=revision))
 
     def check_datacenter(self, name: str = "") -> None:
-        """Raise an error if ``name`` or the query string names a different datacenter."""
+        """Raise an error if ``name`` or the query string refers to another datacenter."""
         for each in (name, self.query.datacenter):
             if each and each.lower() != self.state.datacenter.lower():
                 raise ConsulError(500, "No path to datacenter")
@@ -230,7 +236,10 @@ class Call:
         return self.state.view()
 
     def filter(self, fields: Mapping[str, Any]) -> Test | None:
-        """Compile the ``filter`` parameter for objects with these fields, if it is present."""
+        """Compile the request's ``filter`` parameter, or return None if there is no filter.
+
+        ``fields`` lists the fields that the filter may refer to.
+        """
         expression = self.query.one("filter")
         return parse(expression, fields) if expression.strip() else None
 
@@ -298,5 +307,8 @@ Handler = Callable[[Call], Awaitable[AsgiResponse]]
 
 
 def is_here(client_address: str) -> bool:
-    """Return True if the client is on this machine. A client without an address is local."""
+    """Return True if the client is on this machine.
+
+    A client without an IP address is treated as local.
+    """
     return not client_address or is_loopback(client_address)

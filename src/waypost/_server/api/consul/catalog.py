@@ -189,8 +189,8 @@ async def register(call: Call) -> BufferedResponse:
             validate_node(entry)
         except Invalid as error:
             raise ConsulError(500, error.message) from None
-        # If the client may not write the node, register only the service. This works because each
-        # instance stores its own address.
+        # If the client lacks permission to write the node, register only the service. The node
+        # entry is optional, because each instance stores its own address.
         if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
     placed = dict[str, tuple[str, str]]()
@@ -204,7 +204,10 @@ async def register(call: Call) -> BufferedResponse:
 
 
 async def deregister(call: Call) -> BufferedResponse:
-    """Remove a service, a check, or a node with everything on it. This is idempotent."""
+    """Remove a service, a check, or a node with all of its services and checks.
+
+    The request also succeeds if the target does not exist.
+    """
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)
     if not form.node:

@@ -41,14 +41,20 @@ from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, r
 
 SERF: Final = "serfHealth"
 _KNOWN_MAX: Final = 4_096
-"""The size of the node and address caches, which bounds their memory in a large catalog."""
+"""The maximum number of entries in the node cache and in the address cache.
+
+The limit bounds memory use when the catalog is large.
+"""
 _NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")
 MAINTENANCE: Final = "_service_maintenance:"
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
 class NodesView:
-    """Renders Consul nodes. It caches its results, so create a new view for each request."""
+    """Renders nodes in Consul's JSON format.
+
+    Results are cached and never invalidated, so create a new view for each request.
+    """
 
     __slots__ = ("_catalog", "_known", "datacenter", "servers")
 
@@ -145,9 +151,10 @@ def family(address: str) -> str:
 
 
 class CatalogView:
-    """Renders services and checks in Consul's format. Nodes are rendered by ``nodes``.
+    """Renders services and checks in Consul's JSON format.
 
-    The view caches its results, so create a new one for each request.
+    Use the ``nodes`` attribute to render nodes. Results are cached and never invalidated, so create
+    a new view for each request.
     """
 
     __slots__ = ("_catalog", "_servers", "_usable", "has_last_resort", "nodes")
@@ -289,7 +296,7 @@ class CatalogView:
     # Checks
 
     def checks(self, record: Record) -> list[dict[str, Any]]:
-        """Render all checks that affect an instance, starting with those of its node."""
+        """Render all checks that affect an instance, with the node's checks first."""
         return [*self.node_checks(node_of(record.instance)), *self.own_checks(record)]
 
     def node_checks(self, node: str) -> list[dict[str, Any]]:
@@ -375,7 +382,7 @@ def _synthetic_check(
     output: str,
     record: Record | None = None,
 ) -> dict[str, Any]:
-    """Render a check without a definition, such as one that the registry adds by itself."""
+    """Render a check that has no stored definition, such as the built-in ``serfHealth`` check."""
     instance = None if record is None else record.instance
     return {
         "Node": node,

@@ -50,8 +50,8 @@ _STATUSES: Final[dict[type[WaypostError], int]] = {
 }
 """The HTTP status for each error class.
 
-Temporary errors generally map to 500, because Consul's Go client gives up a lock if a read fails
-with any other status.
+Most temporary errors map to 500. If a read fails with any other status, Consul's Go client treats
+its lock as lost.
 """
 
 

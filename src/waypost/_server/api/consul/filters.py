@@ -24,11 +24,20 @@ Datum = Mapping[str, Any]
 Test = Callable[[Datum], bool]
 
 CHARS_MAX: Final = 4096
-"""The maximum length of a filter. It bounds parsing time and far exceeds typical filters."""
+"""The maximum length of a filter expression.
+
+The limit bounds parsing time. Typical filters are much shorter.
+"""
 DEPTH_MAX: Final = 32
-"""The maximum nesting depth, which keeps the parser well below Python's recursion limit."""
+"""The maximum nesting depth of a filter expression.
+
+The parser is recursive, so it must stay well below Python's recursion limit.
+"""
 TERMS_MAX: Final = 256
-"""The maximum number of comparisons, which bounds the work done for each listed object."""
+"""The maximum number of comparisons in a filter expression.
+
+The filter is evaluated for every listed object, so the limit bounds the cost of a request.
+"""
 
 _TOKEN: Final = re.compile(
     r"""\s*(?:
@@ -287,7 +296,10 @@ def _unescaped(text: str) -> str:
 
 
 def _values_at(datum: Any, path: tuple[str, ...]) -> list[Any]:
-    """Return all values at a path, descending into every element of the lists along the way."""
+    """Return all values at a field path.
+
+    If the path passes through a list, the rest of the path is applied to every element.
+    """
     values = [datum]
     for segment in path:
         reached: list[Any] = []
@@ -386,7 +398,7 @@ def _chosen(
     test: Test | None,
     tags_and_meta: Callable[[dict[str, Any]], tuple[Iterable[str], Mapping[str, str]]],
 ) -> list[dict[str, Any]]:
-    # Waypost does not support cluster peering, so a peer never has instances.
+    # Waypost does not support cluster peering, so a query for a peer cluster returns no instances.
     if query.one("peer"):
         return []
     tags = {tag.lower() for tag in query.all("tag") if tag}

@@ -54,7 +54,10 @@ class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
     address: str = ""
     """The service address, if it was set explicitly and equals the node's address."""
     no_port: bool = False
-    """Whether the service has no port. The instance's port is then ``NO_PORT``."""
+    """True if the service was registered without a port.
+
+    The instance then uses the placeholder port ``NO_PORT``.
+    """
     warning: int = 1
     """The service's DNS weight while it is in the warning state."""
     enable_tag_override: bool = False
@@ -76,7 +79,10 @@ def extras_of(instance: Instance) -> Extras:
 
 
 def with_extras(meta: dict[str, str], extras: Extras) -> dict[str, str]:
-    """Return the metadata with ``extras`` added as JSON, unless all its fields are defaults."""
+    """Return the metadata with ``extras`` added as JSON.
+
+    If ``extras`` only has default values, return the metadata unchanged.
+    """
     if extras == NONE:
         return meta
     return {**meta, KEY: _encode(extras).decode()}
@@ -92,7 +98,9 @@ def _decoded(stored: str) -> Extras:
     try:
         return msgspec.json.decode(stored, type=Extras)
     except (msgspec.DecodeError, msgspec.ValidationError):
-        return NONE  # A user has stored an unrelated value under the same key.
+        # The value is not in the expected format, so a user probably set this metadata key. Ignore
+        # the value.
+        return NONE
 
 
 def shown_name(instance: Instance) -> str:
@@ -101,7 +109,10 @@ def shown_name(instance: Instance) -> str:
 
 
 def listed_name(service: ServiceName, records: Iterable[Record]) -> str:
-    """Return the service name to use in lists, where all instances must share one spelling."""
+    """Return the spelling of a service's name to show in service lists.
+
+    Instances may spell the name with different letter case, but a list shows only one name.
+    """
     return dotted_name(registered_name(records) or service)
 
 

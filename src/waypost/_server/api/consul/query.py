@@ -19,7 +19,7 @@ WAIT_S_DEFAULT: Final = 300.0
 WAIT_S_MAX: Final = 600.0
 """Consul's maximum wait time for a blocking query."""
 INDEX_MAX: Final = 2**63 - 1
-"""The largest accepted index, so that it fits in a signed 64-bit revision."""
+"""The largest index that a client may send. Revisions are signed 64-bit integers."""
 
 _INDEX: Final = re.compile(r"[0-9]{1,20}")
 TRUE: Final = frozenset(("1", "t", "T", "TRUE", "true", "True"))
@@ -79,7 +79,7 @@ class ConsulQuery:
 
     @property
     def is_narrowed(self) -> bool:
-        """Whether a parameter other than ``filter`` changes the response's content or format."""
+        """True if a parameter other than ``filter`` affects the response's content or format."""
         return not self._values.keys().isdisjoint(_NARROWING)
 
     @property
@@ -124,9 +124,9 @@ class ConsulQuery:
 
     @property
     def is_cached(self) -> bool:
-        """Whether the request has the ``cached`` parameter.
+        """True if the request has the ``cached`` parameter.
 
-        This node's local data acts as the cache.
+        There is no separate cache. Such requests are served from this node's copy of the catalog.
         """
         return "cached" in self._values
 

@@ -80,9 +80,10 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
 
 
 def redirected(scope: Scope) -> BufferedResponse | None:
-    """Return a redirect if the path has empty or dot segments, otherwise None.
+    """Return a redirect to the normalized path, or None if the path is already normalized.
 
-    Go's HTTP server also redirects these paths, so Consul keys never contain such segments.
+    Normalizing removes empty, "." and ".." segments. Consul sends the same redirect, so Consul keys
+    never contain such segments.
     """
     path: str = scope["path"]
     if "//" not in path and "/." not in path:

@@ -18,10 +18,14 @@ from waypost.model import Revision, ServiceName
 _CHECKSUMS: Final = 1 << 20
 """The number of distinct checksum values.
 
-A 20-bit checksum combined with a Unix timestamp stays below 2**53, JavaScript's integer limit.
+An index combines a 20-bit checksum with a Unix timestamp. The result stays below 2**53, so
+JavaScript clients can represent it exactly.
 """
 _CACHE_MAX: Final = 100_000
-"""The number of cached indexes at which the cache is cleared, to bound its memory."""
+"""The maximum number of cached indexes.
+
+To bound memory use, the cache is cleared when it reaches this size.
+"""
 
 TimedIndexes = dict[ServiceName, tuple[object, Revision]]
 """The last state and time-based index returned for each service that uses other sites."""
@@ -63,8 +67,8 @@ class SpillTopic:
                 cached.clear()
             cached[self._name] = state, index
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
-            # The checksums match, so the client is up to date. Its index may differ only because
-            # another node assigned the timestamp.
+            # The checksums match, so the client is up to date. The client's index may still contain
+            # a different timestamp, assigned by another node, so return that index unchanged.
             return self._since
         return _next_with(index, max(index, self._since))
 
@@ -83,5 +87,5 @@ class SpillTopic:
 
 
 def _next_with(checksum: int, lowest: Revision) -> Revision:
-    """Return the smallest index of at least ``lowest`` with ``checksum`` in its low bits."""
+    """Return the smallest index that is >= ``lowest`` and has ``checksum`` in its low bits."""
     return lowest + (checksum - lowest) % _CHECKSUMS

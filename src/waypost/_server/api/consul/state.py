@@ -29,10 +29,10 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 _SPARE: Final = 64
-"""The number of entries in the list cache, and of extra entries in the service cache.
+"""The capacity of the list cache, and the minimum capacity of the service cache.
 
-The service cache is sized by the number of services, so the extra entries keep it useful in a small
-catalog at little cost in memory.
+The service cache grows with the number of services. The minimum keeps that cache useful in a small
+catalog and costs little memory.
 """
 
 
@@ -76,8 +76,8 @@ class ConsulState:
     def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that only exposes the data visible through ``reads``.
 
-        The copy shares the topics and the service cache. It has its own list cache, because the
-        contents of a list depend on the principal's grants.
+        The copy shares the topics and the service cache with the original. The list cache is not
+        shared, because the contents of a list depend on the principal's permissions.
         """
         seen = copy.copy(self)
         seen.reads = reads
@@ -153,9 +153,10 @@ class ConsulState:
         return msgspec.json.encode(only_passing(entries) if is_passing else entries)
 
     def topic(self, service: str) -> Topic:
-        """Return the topic of a service. The built-in ``consul`` service has a constant topic.
+        """Return the blocking-query topic for a service.
 
-        If the principal may not read the service, raise ``Denied`` now instead of after the wait.
+        The built-in ``consul`` service has a topic that never changes. Raise ``Denied`` if the
+        principal may not read the service, so that the request fails before it blocks.
         """
         if service == OWN_SERVICE:
             return CONSTANT

@@ -226,7 +226,10 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
 
 
 def _verb(given: str, of: str, index: int) -> tuple[_Verb, int]:
-    """Parse a verb and return it with the expected revision, which is -1 if unconditional."""
+    """Parse a transaction verb and return it together with the expected revision.
+
+    The expected revision is -1 unless the verb is a compare-and-swap.
+    """
     verb = _VERBS.get(given)
     if verb is None:
         raise Invalid(f'unknown {of} verb "{given[:80]}"')
@@ -236,7 +239,10 @@ def _verb(given: str, of: str, index: int) -> tuple[_Verb, int]:
 
 
 def _ids(service_id: str, node: str) -> tuple[str, ...]:
-    """Return the instance ids that a service id on a node may map to. See ``names``."""
+    """Return the possible Waypost instance ids for a Consul service id on a node.
+
+    The ``names`` module describes the mapping.
+    """
     qualified = qualified_id(service_id, node)
     return (qualified,) if service_id.endswith(f"@{node}") else (qualified, service_id)
 
@@ -303,7 +309,7 @@ class _StepForm(msgspec.Struct):
 
 
 _Step = _Kv | NodeStep | ServiceStep | CheckStep | None
-"""One operation in the request. None represents an object that specifies no operation."""
+"""One operation in a transaction request, or None if the JSON object contained no operation."""
 
 
 class _Error(msgspec.Struct, rename="pascal", frozen=True):
@@ -436,7 +442,7 @@ def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
 
 
 async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) -> list[_Error]:
-    """Return the errors of all operations in a transaction that contains invalid operations.
+    """Collect all errors for a transaction in which at least one operation is invalid.
 
     The valid operations are executed in a dry run, so that their errors are also reported.
     """

@@ -39,11 +39,10 @@ class CatalogView:
         self._across = reads.across_sites()
         self._by_address = InstanceIndex(reads, _address_of)
         self._servers: tuple[int, dict[str, str]] = (0, {})
-        """The revision of the built-in ``consul`` service, and the cluster members at that
-        revision.
+        """A synthetic revision for the built-in ``consul`` service, and the current members.
 
-        The service is not stored in the catalog, so its revision is synthetic. The revision is
-        decremented on every membership change.
+        The ``consul`` service is not stored in the catalog, so it has no real revision. The
+        synthetic revision is decremented on every membership change.
         """
         self._nodes: tuple[object, dict[bytes, list[str]]] = (None, {})
 
@@ -62,7 +61,10 @@ class CatalogView:
         return split_host_port(dict(self._reads.servers()).get(self._reads.name, ""))[0]
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """Return a service's instances by id, or None if it has none or DNS may not expose it."""
+        """Return a service's instances, keyed by id.
+
+        Return None if the service has no instances or is hidden from DNS clients.
+        """
         catalog = self._across.catalog
         found = catalog.service(name) if catalog.shows(name) else None
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
@@ -80,14 +82,15 @@ class CatalogView:
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change.
 
-        Return None if the service has no instances or DNS may not expose it.
+        Return None if the service has no instances or is hidden from DNS clients.
         """
         catalog = self._across.catalog
         found = catalog.service_revision(name) if catalog.shows(name) else None
         if found is None and name == OWN_SERVICE:
             members = self._members()
             if members != self._servers[1]:
-                # Use negative numbers, so that they never equal a real catalog revision.
+                # Synthetic revisions are negative, so that they never equal a real catalog
+                # revision.
                 self._servers = self._servers[0] - 1, members
             return self._servers[0]
         return found
@@ -95,8 +98,9 @@ class CatalogView:
     def hosts_of_node(self, name: str) -> list[str]:
         """Return the addresses of a machine or cluster member, given its lowercase name.
 
-        A registered node address takes precedence. The addresses of the node's instances are only a
-        fallback, because they may belong to containers.
+        If the node was registered with an address, return that address. The addresses of the node's
+        instances are only used as a fallback, because an instance may run in a container with a
+        different address.
         """
         reads = self._reads
         written = self._registered_name(name)

@@ -15,7 +15,10 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.transport.fd_limits import Files
 
 IDLE_S: Final = 30.0
-"""The idle timeout. RFC 7766, section 6.2.3 recommends a timeout on the order of seconds."""
+"""The time after which an idle connection is closed.
+
+RFC 7766, section 6.2.3 recommends a timeout on the order of seconds.
+"""
 CONNECTIONS_MAX: Final = 1_000
 """The maximum number of TCP connections.
 

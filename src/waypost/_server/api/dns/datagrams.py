@@ -24,14 +24,15 @@ from waypost._server.api.dns.reply_rate import ReplyRate
 log = logging.getLogger("waypost.api.dns")
 
 BATCH: Final = 64
-"""The number of queries handled per event loop iteration.
+"""The maximum number of queries to handle per event loop iteration.
 
-It amortizes the loop's overhead without starving other work.
+Batching reduces the overhead per query, and the limit prevents DNS traffic from starving other
+tasks.
 """
 RECEIVE_BYTES: Final = 4 << 20
-"""The requested socket receive buffer.
+"""The requested size of the socket's receive buffer.
 
-It is large enough to queue thousands of queries while the event loop is busy.
+The buffer can hold thousands of queries while the event loop is busy.
 """
 Address = tuple[Any, ...]
 Source = list[tuple[int, int, bytes]]
@@ -50,11 +51,15 @@ _IPV6_RECVPKTINFO: Final = 49
 _IPV6_PKTINFO: Final = 50
 _INFO_V4: Final = struct.Struct("=i4s4s")
 _ROOM: Final = 64
-"""The buffer size for ancillary data, enough for one IPv4 or IPv6 packet info message."""
-_LOCAL: Final = "127."
-"""The prefix of loopback addresses, which are never rate limited.
+"""The size of the buffer for ancillary data.
 
-Most clients are local, so checking the prefix inline saves a function call per reply.
+The buffer must hold one IPv4 or IPv6 packet info message.
+"""
+_LOCAL: Final = "127."
+"""The prefix of IPv4 loopback addresses.
+
+Replies to these addresses are never rate limited. Most clients are local, so checking the prefix
+inline saves a function call for most replies.
 """
 
 
@@ -117,7 +122,9 @@ class Datagrams:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
                 break
-            except OSError as error:  # Usually an ICMP error for a reply that was sent earlier.
+            # This error is usually caused by an ICMP message about an earlier reply, so keep
+            # reading.
+            except OSError as error:
                 log.debug("Failed to receive a datagram: %s", error)
                 continue
             reply = reply_to(data)

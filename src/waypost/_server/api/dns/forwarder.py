@@ -40,14 +40,14 @@ _RECORD_TAIL: Final = struct.Struct("!HHIH")
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 """The data length of each address record type."""
 WAIT_S: Final = 2.0
-"""The timeout per upstream server.
+"""The timeout for a query to one upstream server.
 
-It allows two servers to be tried within glibc's default client timeout of 5 s.
+Clients that use glibc time out after 5 seconds by default, which leaves time to try two servers.
 """
 AT_ONCE_MAX: Final = 512
 """The maximum number of concurrent forwarded queries.
 
-Each uses a socket, so the limit protects the node's file descriptors.
+Each query opens a socket, so the limit prevents the node from running out of file descriptors.
 """
 _LENGTH: Final = struct.Struct("!H")
 _CODE: Final = 0xF
@@ -96,7 +96,10 @@ def is_cut(reply: bytes) -> bool:
 
 
 def has_failed(reply: bytes) -> bool:
-    """Return True if the reply is an error or a referral, so the next server should be tried."""
+    """Return True if the reply is an error or a referral.
+
+    In both cases, the caller should try the next upstream server.
+    """
     flags = _flags(reply)
     _, _, _, answers, _, extras = HEADER.unpack_from(reply)
     is_referral = not (flags & (AA | RA | _CODE) or answers or extras)
@@ -178,7 +181,7 @@ async def _by_tcp(host: str, port: int, query: bytes, end: int) -> bytes:
 
 
 def write_question(name: bytes, kind: int) -> bytes:
-    """Encode a recursive query with id 0 for a name in wire format."""
+    """Encode a recursive query with id 0. ``name`` must be in DNS wire format."""
     return HEADER.pack(0, RD, 1, 0, 0, 0) + name + struct.pack("!HH", kind, IN)
 
 

@@ -63,12 +63,13 @@ LABEL_BYTES_MAX: Final = 63
 PAYLOAD_MIN: Final = 512
 """The UDP reply size limit for clients without EDNS (RFC 1035, section 4.2.1)."""
 PAYLOAD_MAX: Final = 1232
-"""The maximum UDP reply size, whatever the client advertises.
+"""The maximum size of a UDP reply, even if the client advertises a larger size.
 
-It avoids IP fragmentation (dnsflagday.net/2020) and limits amplification attacks.
+This limit avoids IP fragmentation (dnsflagday.net/2020) and reduces the effect of amplification
+attacks.
 """
 QUERY_BYTES_MAX: Final = 4096
-"""The read size for UDP queries, which is far larger than any real query."""
+"""The buffer size for reading a UDP query. Real queries are much smaller."""
 _EXTRA_RECORDS_MAX: Final = 8
 """The maximum number of additional records in a query.
 
@@ -169,7 +170,10 @@ def _read_name(data: bytes) -> tuple[Labels, int] | None:
 
 
 def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
-    """Parse the additional records and return the EDNS payload size, or None without EDNS."""
+    """Parse the additional records of a query and return the EDNS payload size.
+
+    Return None if the query does not use EDNS, or ``Bad`` if the records are invalid.
+    """
     at = end
     edns: int | None = None
     for _ in range(count):
@@ -233,7 +237,10 @@ def write_opt(code: int) -> bytes:
 
 
 def write_truncated(reply: bytes) -> bytes:
-    """Return the reply without records and with TC set, so that the client retries over TCP."""
+    """Return a copy of the reply that has no records and has the truncation (TC) flag set.
+
+    The flag makes the client retry the query over TCP.
+    """
     query_id, flags, questions, *_ = HEADER.unpack_from(reply)
     end = QUESTION_AT
     if questions:
@@ -241,7 +248,8 @@ def write_truncated(reply: bytes) -> bytes:
             end += reply[end] + 1
         end += 1 + _TYPE_CLASS.size
     opt = write_opt(0)
-    # Detect EDNS without parsing. This assumes that the OPT record comes last and has no options.
+    # Detect EDNS by inspecting the end of the reply instead of parsing it. This assumes that the
+    # OPT record is the last record and has no options.
     has_edns = reply[-len(opt) :][:3] == opt[:3]
     header = HEADER.pack(query_id, flags & ~0xF | TC, bool(questions), 0, 0, has_edns)
     return header + reply[QUESTION_AT:end] + (opt if has_edns else b"")

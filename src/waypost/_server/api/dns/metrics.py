@@ -29,7 +29,11 @@ class ReplyCounts:
 
     def __init__(self) -> None:
         self._counted = [0] * (2 * _CODES)
-        """Counts indexed by response code. The second half is for truncated replies."""
+        """The number of replies, indexed by response code.
+
+        The first half of the list counts complete replies, and the second half counts truncated
+        replies.
+        """
 
     def count(self, reply: bytes) -> None:
         """Count a reply that is being sent."""

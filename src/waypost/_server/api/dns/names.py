@@ -31,9 +31,10 @@ from waypost.errors import Invalid
 from waypost.model import AT_SITE, validate_service
 
 _CACHED = 65_536
-"""The number of parsed hosts to cache.
+"""The maximum number of parsed host strings to cache.
 
-Every answer parses the hosts of its instances, so the cache is sized for a large catalog.
+Building an answer requires parsing the host of every instance, so the cache must be large enough
+for a big catalog.
 """
 _KINDS: Final = (b"service", b"node", b"addr")
 _PLAIN_PROTOCOLS: Final = ("tcp", "udp")
@@ -71,7 +72,11 @@ class Candidate(msgspec.Struct, frozen=True, gc=False):
 
 
 class OfService(msgspec.Struct, frozen=True, gc=False):
-    """A service lookup, which uses the first candidate that is registered."""
+    """A query for a service.
+
+    The name may have several interpretations. The first candidate that is a registered service is
+    used.
+    """
 
     candidates: tuple[Candidate, ...]
 
@@ -83,7 +88,7 @@ class OfNode(msgspec.Struct, frozen=True, gc=False):
 
 
 class OfAddress(msgspec.Struct, frozen=True, gc=False):
-    """A name that encodes an IP address, which is stored here as 4 or 16 bytes."""
+    """A DNS name that encodes an IP address. ``address`` is the packed 4- or 16-byte form."""
 
     address: bytes
 
@@ -141,9 +146,10 @@ class Names:
         return tuple(map(write_name, self._domains))
 
     def below(self, labels: Labels) -> int:
-        """Return the number of labels in the longest registry domain that is a suffix of the name.
+        """Return the number of labels in the registry domain that the name belongs to.
 
-        Return 0 if the name is outside the registry's domains.
+        If several domains match, use the longest. Return 0 if the name is outside the registry's
+        domains.
         """
         sizes = (len(each) for each in self._domains if labels[-len(each) :] == each)
         return max(sizes, default=0)
@@ -162,7 +168,9 @@ class Names:
     def _at_site(self, meaning: Meaning, site: bytes) -> Meaning:
         is_here = site == self._datacenter
         if isinstance(meaning, OfNode) and not is_here:
-            return Nothing()  # Only services are replicated between sites.
+            # Nodes at other sites cannot be looked up, because only services are replicated between
+            # sites.
+            return Nothing()
         if not isinstance(meaning, OfService):
             return meaning
         candidates = (

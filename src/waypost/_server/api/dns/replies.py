@@ -55,34 +55,38 @@ Limiting the number of entries is not enough, because the cached permutations of
 can take 1 MiB.
 """
 ORDERS: Final = 16
-"""The number of permutations of its records that are cached for each reply.
+"""The number of different record orders to cache for each reply.
 
-More permutations spread load more evenly but use more memory.
+More orders spread the traffic more evenly across instances but use more memory.
 """
 _RESHUFFLE_EVERY: Final = 8
-"""The number of times a cached reply is served before one of its permutations is replaced.
+"""The number of times a cached reply is served before one of its record orders is replaced.
 
-This amortizes the cost of shuffling. The value must be a power of two because it is used as a bit
-mask.
+Shuffling on every query would be too slow. The value must be a power of two, because a bit mask is
+derived from it.
 """
 _RESHUFFLE_EVERY_IF_COSTLY: Final = 64
-"""The reshuffle interval for large replies, which cost more to shuffle.
+"""The number of times a large cached reply is served between shuffles.
 
-It must also be a power of two.
+Large replies take longer to shuffle, so they are shuffled less often. The value must be a power of
+two, because a bit mask is derived from it.
 """
 MANY: Final = 256
 """The instance count above which an answer is too expensive to rebuild on every change."""
 PATIENCE_S: Final = 20e-6
 """The time for which a stale answer for a large service may be served, in seconds per instance.
 
-The time needed to build an answer is also proportional to the number of instances, so this limits
-the fraction of CPU time that is spent on rebuilding.
+The time to build an answer is also proportional to the number of instances. Scaling both in the
+same way limits the fraction of CPU time that is spent on rebuilding answers.
 """
 TCP_BYTES_MAX: Final = 65_535
-"""The maximum size of a TCP message, whose length prefix has 16 bits."""
+"""The maximum size of a DNS message over TCP. The length prefix is a 16-bit integer."""
 _TYPE_AND_CLASS: Final = 4
 _ALIAS_DATA_AT: Final = 12
-"""The offset of a CNAME's target, after the compressed owner, type, class, TTL and length."""
+"""The offset of the target name in an encoded CNAME record.
+
+The target follows the compressed owner name, the type, the class, the TTL and the data length.
+"""
 
 
 class _CachedReply:
@@ -109,7 +113,7 @@ class _CachedReply:
         """The latest revision at which the reply is known to be correct."""
         self.revisions: tuple[int | None, ...] = ()
         self.good_until_s = 0.0
-        """The reply may be served until this time even if it is stale."""
+        """The monotonic time until which the reply may be served even if it is stale."""
         self.end = question.end
         self.orders: list[tuple[bytes, bytes]] = []
         """The encoded reply for each permutation of the records.
@@ -174,8 +178,8 @@ class Replies:
     def reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
         """Return the encoded reply to a query, or None if the message should be ignored.
 
-        A ``Question`` result must be forwarded upstream. For an ``Alias`` result, the caller
-        resolves the target and then calls ``with_alias``.
+        If the result is a ``Question``, the caller must forward the query upstream. If the result
+        is an ``Alias``, the caller must resolve the alias target and then call ``with_alias``.
         """
         cached = self._cache[over_tcp].get(data[2:].lower())
         if cached is None or not (
@@ -269,7 +273,10 @@ class Replies:
         self._cache_bytes += cached.size
 
     def _reshuffle(self, cached: _CachedReply) -> None:
-        """Cache a new permutation of the records, replacing the oldest if there are ``ORDERS``."""
+        """Shuffle the records and cache the result.
+
+        If ``ORDERS`` permutations are already cached, replace the oldest one.
+        """
         items = sampled = cached.answer.items
         if cached.cumulative:
             count = cached.limit // len(items[0].record) + 1

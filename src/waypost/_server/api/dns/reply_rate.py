@@ -17,26 +17,27 @@ from typing import Final
 from waypost._server.api.dns.message import write_truncated
 
 BYTES_PER_S: Final = 1 << 20
-"""The sustained reply rate per network.
+"""The maximum sustained rate of replies to one client network, in bytes per second.
 
-It allows about 850 full-size replies per second, which is more than a network's resolvers normally
-need.
+This rate equals about 850 full-size replies per second, which is more than the resolvers in one
+network normally need.
 """
 BURST_S: Final = 1.0
-"""The bucket size, in seconds of traffic.
+"""The capacity of a token bucket, in seconds of traffic at ``BYTES_PER_S``.
 
-It absorbs short bursts without allowing a sustained flood.
+One second is enough for short bursts but does not allow a sustained flood.
 """
 NETWORKS_MAX: Final = 16_384
 """The maximum number of client networks to track.
 
 All token buckets are reset when the limit is reached. An attacker gains nothing by forcing a reset,
-because that takes more traffic than the reset allows through.
+because filling the table takes more traffic than the reset would let through.
 """
 _IPV6_NETWORK_BYTES: Final = 7
-"""The length of an IPv6 network prefix.
+"""The length of the prefix that identifies an IPv6 client network, in bytes.
 
-A /56 is a typical allocation for one site, and is also BIND's default.
+Seven bytes are a /56 prefix, which is a typical allocation for one site. BIND uses the same
+default.
 """
 
 

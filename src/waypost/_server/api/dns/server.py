@@ -112,7 +112,8 @@ class DnsServer:
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._connected, self._host, self._port)
         try:
-            for listener in self._server.sockets:  # A host name may have several addresses.
+            # A host name may resolve to several addresses, so open a UDP socket for each one.
+            for listener in self._server.sockets:
                 address: Address = listener.getsockname()
                 self._datagrams.append(
                     Datagrams(
@@ -142,14 +143,16 @@ class DnsServer:
     def _own_address(self, host: str) -> bytes | None:
         """Return the server's listening or advertised IP address, or None if it is unknown."""
         own = read_host(host)
-        if isinstance(own, bytes) and not any(own):  # Bound to a wildcard address.
+        # The server is bound to a wildcard address, so use the advertised address instead.
+        if isinstance(own, bytes) and not any(own):
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """Restrict answers to the grants of the ``dns`` identity if authentication is enforced.
+        """Apply the authentication mode to DNS answers.
 
-        Call this after every change to the mode or to an identity.
+        If authentication is enforced, answers only include the services that the ``dns`` identity
+        may see. Call this method after every change to the mode or to an identity.
         """
         whole = self._registry.unfiltered
         seen = self._registry.anonymous_view(DNS) if mode == "enforced" else whole
@@ -248,6 +251,9 @@ class DnsServer:
 
 
 def _may_forward_for(host: str) -> bool:
-    """Return True if the client has a non-public address and may therefore use forwarding."""
+    """Return True if queries from this client may be forwarded upstream.
+
+    Only clients with a private, loopback or link-local address may use forwarding.
+    """
     address = ipaddress.ip_address(host.partition("%")[0])
     return address.is_private or address.is_loopback or address.is_link_local

@@ -21,7 +21,10 @@ class DnsSettings(msgspec.Struct, frozen=True, gc=False):
     forward: tuple[tuple[str, int], ...] = ()
     """The IP addresses and ports of the upstream servers for external names."""
     domains: tuple[str, ...] = DOMAINS
-    """The domains that the registry serves. The first is used for reverse lookup results."""
+    """The domains that the registry serves.
+
+    Answers to reverse lookups use the first domain.
+    """
     datacenter: str = DATACENTER
 
     def ttl_of(self, service: str) -> int:

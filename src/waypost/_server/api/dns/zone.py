@@ -59,23 +59,28 @@ from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Record, dotted_name, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
-"""The maximum staleness of the data at which the node still answers NXDOMAIN.
+"""The maximum age of this node's data for which the node may still answer NXDOMAIN.
 
-The limit is long enough that a leader election does not cause SERVFAIL answers.
+With older data, the node answers SERVFAIL instead. The limit is longer than a leader election, so
+that an election does not cause SERVFAIL answers.
 """
 PRIORITY: Final = 1
-"""The priority of every SRV record. It is the value that Consul uses."""
+"""The priority of every SRV record. Consul uses the same value."""
 RECORDS_MAX: Final = 4_096
 """The maximum number of records per answer.
 
-A TCP message holds 65,535 bytes, and the smallest address record takes 16.
+More records could never fit. A TCP message holds at most 65,535 bytes, and the smallest address
+record takes 16 bytes.
 """
 WEIGHT_MAX: Final = 65_535
 """The largest value of the 16-bit SRV weight field."""
 _COARSE: Final = 256
-"""HAProxy divides SRV weights by this number and rounds up."""
+"""The granularity of SRV weights in HAProxy.
+
+HAProxy divides each SRV weight by this number and rounds up.
+"""
 _COARSE_MAX: Final = 255
-"""The largest weight that still fits in an SRV record after multiplying it by ``_COARSE``."""
+"""The largest weight that can be multiplied by ``_COARSE`` without overflowing 16 bits."""
 _REFRESH_S: Final = 3600
 """The SOA refresh interval.
 
@@ -101,7 +106,10 @@ class ZoneData(Protocol):
         ...
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """Return a service's instances by id, or None if it has none or DNS may not expose it."""
+        """Return a service's instances, keyed by id.
+
+        Return None if the service has no instances or is hidden from DNS clients.
+        """
         ...
 
     def awaits_site(self, name: str) -> bool:
@@ -148,13 +156,13 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     items: tuple[DnsRecord, ...] = ()
     authority: bytes = b""
     services: tuple[str, ...] = ()
-    """The answer is valid until one of these services changes."""
+    """The services that the answer depends on. A change to any of them invalidates the answer."""
     depends_on_all: bool = False
     """True if any catalog change invalidates the answer."""
     takes_one: bool = False
     """True if only one of the records may be sent.
 
-    This applies to CNAME records, because a name can have only one (RFC 2181, section 10.1).
+    This applies to CNAME records, because a name can have only one CNAME (RFC 2181, section 10.1).
     """
     extras: tuple[bytes, ...] = ()
     """Additional records to include regardless of which items are sent."""
@@ -378,7 +386,11 @@ class Zone:
         return self._positive(question, items, depends_on_all=True)
 
     def _soa(self, owner: bytes) -> bytes:
-        """Encode the SOA record. Its serial is the revision, which may wrap (RFC 1982)."""
+        """Encode the SOA record.
+
+        The serial number is the catalog revision modulo 2**32. RFC 1982 allows serial numbers to
+        wrap around.
+        """
         ttl_s = self._settings.ttl_s
         serial = self._known.revision & 0xFFFFFFFF
         numbers = (serial, _REFRESH_S, _RETRY_S, _EXPIRE_S, ttl_s)
@@ -433,7 +445,10 @@ def _usable(records: Iterable[Record], tag: str) -> list[Record]:
 
 
 def _share(record: Record) -> float:
-    """Return an instance's weight, which defaults to 1 and is capped at 1 in the warning state."""
+    """Return an instance's weight for DNS answers.
+
+    The default weight is 1. An instance in the warning state has a weight of at most 1.
+    """
     weight = record.instance.weight
     weight = 1.0 if weight is None else weight
     return min(weight, 1.0) if record.health == "warning" else weight

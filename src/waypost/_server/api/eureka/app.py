@@ -103,8 +103,9 @@ class EurekaApi(HttpApi[Route[Handler]]):
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
         """Return a copy of the API that only exposes the data visible through ``reads``.
 
-        A principal that can see all services shares the unfiltered cache. This is safe because
-        Eureka responses contain no health check details, which would require a separate grant.
+        If the principal can see all services, the copy shares the unfiltered cache. Health check
+        details require a separate grant, but Eureka responses never contain them, so sharing the
+        cache is safe.
         """
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
         return EurekaApi(self.registry, reads, view)
@@ -157,8 +158,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
         form, gzip = _form(request), _accepts_gzip(request)
-        # A node without quorum may have stale data. The client would apply a stale delta on top of
-        # newer data from another node, so reject the request instead.
+        # Reject delta requests if this node has no quorum. Its data may be stale, and the client
+        # would apply the stale delta on top of newer data from another node.
         if what == "delta":
             await self.registry.require_majority()
         body = await self._view_for(request).encoded(what, form, gzip=gzip)
@@ -197,8 +198,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
             info.status, info.overridden if override == "UNKNOWN" else override
         )
         if before == ("draining", WHY_OWN_DRAIN) and health != "draining":
-            # The instance started this drain itself by reporting OUT_OF_SERVICE, so it is allowed
-            # to end the drain by registering with another status.
+            # The instance started this drain by reporting OUT_OF_SERVICE. Unlike a drain started by
+            # an operator, this drain ends when the instance registers with another status.
             await self.registry.set_health(instance.service, instance.id, health, why)
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
         return Response(status_code=204)
@@ -207,8 +208,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         try:
             await self._refresh(request, app, instance)
         except (UnknownService, UnknownInstance, UnknownSession) as error:
-            # Send no body. Netflix's client parses any body as an instance, and after a parse error
-            # it never registers again.
+            # Send the 404 without a body. Netflix's client tries to parse any body as an instance,
+            # and if parsing fails, the client never registers again.
             return Response(status_code=404, headers={"x-waypost-error": error.code})
         return Response()
 
@@ -216,8 +217,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         service, own_id = service_of(app), id_of(instance)
         require(SetHealth(service, own_id, "passing"))
         if self.registry.is_connected(service, own_id):
-            # A native client has since registered the same instance id. Report success, because
-            # after a 404 the Eureka client would register again and replace that instance.
+            # A native client has taken over this instance id. Report success anyway, because a 404
+            # would make the Eureka client register again and replace the native client's instance.
             return
         await self.registry.renew(service, own_id)
         record = self.reads.record(service, own_id)
@@ -273,7 +274,11 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
 
 def _query(request: Request) -> dict[str, str]:
-    """Parse the query string, accepting unknown parameters because each client sends its own."""
+    """Parse the query string into a dict.
+
+    Unknown parameters are accepted, because Eureka client libraries send various additional
+    parameters.
+    """
     return dict(query_pairs(request.scope["query_string"]))
 
 

@@ -53,14 +53,14 @@ Form = Literal["json", "xml"]
 BATCH_SIZE: Final = 100
 """The number of instances to encode before yielding to the event loop.
 
-A batch of this size takes a few milliseconds.
+Encoding a batch of this size takes a few milliseconds.
 """
 _END: Final = b"</instance>"
 
 _encode_json = msgspec.json.Encoder().encode
 What = Literal["all", "delta"]
 WINDOW_MS: Final = 180_000
-"""The period that a delta covers, which is Eureka's default of three minutes."""
+"""The period covered by a delta response. Eureka's default is also three minutes."""
 _ACTIONS: Final[dict[ChangeKind, Action]] = {
     "up": "ADDED",
     "changed": "MODIFIED",
@@ -69,9 +69,9 @@ _ACTIONS: Final[dict[ChangeKind, Action]] = {
 GZIP: Final = 31
 """The ``wbits`` value that selects the gzip format in zlib."""
 _GZIP_BYTES_MIN: Final = 1_024
-"""The minimum body size to compress.
+"""The minimum size of a response body that is compressed.
 
-Compression runs in a worker thread, and a smaller body does not justify that overhead.
+Compression runs in a worker thread. For smaller bodies, the overhead outweighs the benefit.
 """
 _Change = tuple[ServiceName, InstanceId, Action, Record | None]
 
@@ -158,8 +158,8 @@ def applications(
 ) -> list[bytes]:
     """Wrap encoded applications in an ``applications`` element and return the body as chunks.
 
-    ``counts`` is the number of instances in each status, from which Eureka's hash code is computed.
-    Even for a delta, it must count all instances in the registry.
+    ``counts`` maps each status to its number of instances and is used to compute Eureka's hash
+    code. The counts must cover the whole registry, even for a delta response.
     """
     code = hash_code(counts).encode()
     if form == "xml":
@@ -176,7 +176,11 @@ def hash_code(counts: Counter[Status]) -> str:
 
 
 class _SharedResponse:
-    """A cached response. Concurrent requests wait on the lock and share the result."""
+    """A cached response body.
+
+    The lock ensures that only one request builds the body. Concurrent requests wait and reuse the
+    result.
+    """
 
     __slots__ = ("body", "lock", "revision")
 
@@ -218,7 +222,10 @@ class CatalogView:
         return self._with_regions[regions]
 
     async def encoded(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
-        """Return the full registry or the delta, encoding it at most once per revision."""
+        """Return the encoded response with either the full registry or the recent changes.
+
+        Each response is encoded at most once per catalog revision.
+        """
         requested_at = self._reads.catalog.revision
         cached = self._cache.setdefault((what, form, gzip), _SharedResponse())
         # Concurrent requests wait here and then reuse the first request's result.
@@ -241,7 +248,9 @@ class CatalogView:
 
     async def _delta(self, form: Form) -> list[bytes]:
         async for _ in self._each():
-            pass  # Fill the cache first. The code below must read all services without yielding.
+            # This loop only fills the cache, so that the code below can read all services without
+            # yielding to the event loop.
+            pass
         catalog, counts = self._reads.catalog, Counter[Status]()
         revision = catalog.revision
         everything = {name: self._service(name) for name in catalog.service_names()}
@@ -283,23 +292,26 @@ class CatalogView:
         if record is None:
             return None
         # A suspect instance is reported as UP only if its service has no healthy instance. The
-        # other instances are not needed in any other case.
+        # service's other instances therefore only need to be loaded if this instance is suspect.
         among = self._reads.catalog.records(service) if record.suspect else [record]
         encoded = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
-        """Encode the instance with this Waypost id in any service, or return None."""
+        """Find an instance by its Waypost id in any service, and return it encoded.
+
+        Return None if no visible service has such an instance.
+        """
         for service in filter(self._reads.catalog.shows, await _services(self._by_id, instance_id)):
             if found := self.instance(service, instance_id, form):
                 return found
         return None
 
     async def with_address(self, field: str, address: str, form: Form) -> list[bytes]:
-        """Encode the instances that have ``address`` as a VIP address.
+        """Encode the instances that have ``address`` as a virtual IP (VIP) address.
 
         ``field`` is either ``vipAddress`` or ``secureVipAddress``. If no instance matches, encode
-        an empty list. An error response would cause clients to keep their outdated list.
+        an empty list, because an error response would cause clients to keep their outdated list.
         """
         revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
         names = set(await _services(self._by_address, address))
@@ -399,8 +411,8 @@ async def _latest(
 ) -> list[_Change]:
     """Return the most recent change to each instance.
 
-    The status of a suspect instance depends on the other instances of its service. It is therefore
-    reported as modified whenever any instance of that service changes.
+    The status of a suspect instance depends on the other instances of its service. A suspect
+    instance is therefore reported as modified whenever any instance of that service changes.
     """
     last = {
         (change.record.instance.service, change.record.instance.id): change

@@ -20,9 +20,12 @@ from waypost._server.interop.eureka.bodies import CLASS, EMPTY_MAP, Fields
 from waypost.errors import Invalid
 
 DEPTH_MAX: Final = 8
-"""The maximum nesting depth of a document, twice the four levels that an instance needs."""
+"""The maximum nesting depth of an XML document. A valid instance needs only four levels."""
 ELEMENTS_MAX: Final = 1_024
-"""The maximum number of elements, which bounds parsing time but leaves room for metadata."""
+"""The maximum number of elements in an XML document.
+
+The limit bounds parsing time and is high enough for an instance with a lot of metadata.
+"""
 METADATA: Final = "metadata"
 _WITH_ATTRIBUTES: Final = ("port", "securePort", "dataCenterInfo")
 
@@ -38,7 +41,7 @@ _CODED = re.compile(r"__|_-|_\.([0-9A-Fa-f]{4})")
 
 
 def element(name: str, value: object) -> str:
-    """Encode a value as an XML element, or a list as one element per item."""
+    """Encode a value as an XML element. A list is encoded as one element per item."""
     if isinstance(value, list):
         items: list[object] = value  # pyright: ignore[reportUnknownVariableType]
         return "".join(element(name, item) for item in items)
@@ -175,7 +178,8 @@ def parse(body: bytes) -> tuple[str, Fields]:
         parser.Parse(body, True)
     except expat.ExpatError as error:
         raise Invalid(f"The body is not valid XML: {error}", field="body") from None
-    except (ValueError, LookupError) as error:  # The document declares an unknown encoding.
+    # The parser raises these errors if the document declares an unknown encoding.
+    except (ValueError, LookupError) as error:
         raise Invalid(f"The XML body cannot be decoded: {error}", field="body") from None
     return reader.root, reader.found
 

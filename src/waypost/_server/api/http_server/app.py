@@ -90,9 +90,9 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
 AtOnce = BufferedResponse | asyncio.Future[None] | None
 """The return type of ``at_once``, which tries to handle a request without creating a task.
 
-A response is sent immediately. None means that the request must be handled by a regular ASGI call.
-For a future, the connection waits until it is done and then calls ``at_once`` again, passing the
-future in ``scope["awaited"]``.
+If the result is a response, the connection sends it immediately. If the result is None, the request
+is handled by a regular ASGI call. If the result is a future, the connection waits for the future
+and then calls ``at_once`` again with the future in ``scope["awaited"]``.
 """
 Handler = Callable[..., Awaitable[AsgiResponse]]
 """A request handler.
@@ -109,10 +109,11 @@ class HttpApi(ABC, Generic[_Route]):
     name = "http"
     """The protocol name that is recorded in the change history."""
     preflight: BufferedResponse | None = None
-    """The response to ``OPTIONS`` if this API allows cross-origin requests (CORS).
+    """The response to CORS preflight requests, or None if cross-origin requests are not allowed.
 
-    Browsers send preflight requests without a token. Setting this attribute disables the origin
-    check, so every route must be read-only.
+    The response is sent without authentication, because browsers do not include a token in
+    preflight requests. Setting this attribute also disables the origin check, so every route of the
+    API must be read-only.
     """
     has_login = False
     """True if the protocol has its own login mechanism. See ``token_hashes_of``."""
@@ -126,12 +127,16 @@ class HttpApi(ABC, Generic[_Route]):
     def filtered_for(self, reads: ReadView) -> Self:
         """Return a version of this API that reads through the permission-filtered ``reads``.
 
-        The returned API may share a cache with this one only if it checks each cached entry against
-        ``reads`` before using it.
+        The returned API may share a cache with the original API. In that case, it must check each
+        cached entry against ``reads`` before using the entry.
         """
 
     def at_once(self, scope: Scope) -> AtOnce:  # noqa: ARG002
-        """Handle a request that has no body without creating a task, if possible."""
+        """Try to handle a request synchronously, without creating a task.
+
+        This method is only called for requests without a body. Return None if the request needs the
+        regular asynchronous handler.
+        """
         return None
 
     def close(self) -> None:
@@ -164,7 +169,10 @@ class HttpApi(ABC, Generic[_Route]):
             return self.error_response(error)
 
     async def perform(self, request: Request) -> AsgiResponse:
-        """Route a request that has passed ``check_head``, and call its handler."""
+        """Find the route for a request and call its handler.
+
+        The request line and headers must already have been validated by ``check_head``.
+        """
         path = self.path_of(request.scope)
         found = self.router.find(path)
         if found is None:
@@ -185,7 +193,10 @@ class HttpApi(ABC, Generic[_Route]):
         return path
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
-        """Return the token hashes for a request that uses this protocol's own login mechanism."""
+        """Return the token hashes that a request provides through the protocol's login mechanism.
+
+        The default implementation returns an empty list.
+        """
         return []
 
     async def call(

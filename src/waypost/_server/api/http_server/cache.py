@@ -7,7 +7,10 @@ _Value = TypeVar("_Value")
 
 
 class Cache(Generic[_Value]):
-    """A cache whose entries are only valid for the state that they were computed from."""
+    """A cache in which each entry is tagged with the state that it was computed from.
+
+    A lookup only returns an entry if the state is unchanged.
+    """
 
     def __init__(self, size_max: Callable[[], int]) -> None:
         """Create a cache that is cleared whenever it reaches ``size_max()`` entries."""

@@ -33,15 +33,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("waypost.api.http")
 
 LINGER_S: Final = 2.0
-"""How long unread input is discarded before the connection closes.
+"""How long the server keeps reading and discarding input before it closes a connection.
 
-Closing immediately would reset the connection before the client has read the response.
+Closing a socket that has unread input sends a TCP reset, which could prevent the client from
+reading the response.
 """
 LINGER_BYTES: Final = 2 << 20
-"""The maximum amount of input to discard while closing.
+"""The maximum number of input bytes to discard while closing a connection.
 
-It is twice the default body limit, so a client whose body is slightly too large still receives the
-error.
+The value is twice the default body limit, so that a client whose body is slightly too large still
+receives the error response.
 """
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
@@ -66,14 +67,16 @@ class HttpConnection(asyncio.Protocol):
         self._method = b""
         """The request's original method, if the parser does not support it."""
         self._head_bytes = 0
-        """The number of bytes received for the current request line and headers, not counting the
-        first chunk.
+        """The number of bytes received so far for the request line and headers.
+
+        The first chunk of the request is not counted.
         """
         self._is_in_request = False
         self._chunk = b""
-        """The last chunk received, if it is short and begins a new request.
+        """The most recently received chunk, if the chunk is short and starts a new request.
 
-        It is used as the key when the parsed request is stored in the ``RepeatedRequests`` cache.
+        These bytes are the key under which the parsed request is stored in the ``RepeatedRequests``
+        cache.
         """
         self._replays = False
         self._reading: Exchange | None = None
@@ -178,8 +181,8 @@ class HttpConnection(asyncio.Protocol):
     def _respond_to_repeated(self, data: bytes) -> bool:
         """Handle a request without parsing it if it is byte-identical to an earlier request.
 
-        Polling clients repeat the same request, and parsing it costs more than responding to it.
-        Return True if the request was handled.
+        Polling clients send the same request repeatedly, and parsing a request takes longer than
+        sending a cached response. Return True if the request was handled.
         """
         scope = self._server.repeated.get(data)
         if scope is None:
@@ -230,8 +233,8 @@ class HttpConnection(asyncio.Protocol):
     def _replay(self, rest: bytes) -> None:
         """Parse a request again without its ``Upgrade`` header.
 
-        Java's HTTP client offers HTTP/2 in its first requests, and the parser skips the body of an
-        upgrade request.
+        Java's HTTP client offers an upgrade to HTTP/2 in its first requests. The parser skips the
+        body of any upgrade request, so the body would otherwise be lost.
         """
         if not self._replays or self._parser.get_method() == b"CONNECT":
             self._refuse(405, "This server is not a proxy.")
@@ -265,10 +268,10 @@ class HttpConnection(asyncio.Protocol):
         }
 
     def _process_pending(self) -> None:
-        """Handle pending requests in order until one of them has to wait.
+        """Handle pending requests in order until a request cannot finish immediately.
 
-        Nothing is handled while the write buffer is full, because responses would accumulate in
-        memory.
+        No requests are handled while the write buffer is full, because their responses would
+        accumulate in memory.
         """
         while self._exchanges and self._drained is None and not self._is_discarding:
             exchange = self._exchanges[0]
@@ -288,7 +291,7 @@ class HttpConnection(asyncio.Protocol):
             self.pause_reading()
 
     def _process_after(self, future: "asyncio.Future[None]") -> None:
-        """Suspend the first pending request until the future returned by its API is done."""
+        """Suspend the first pending request until ``future`` is done."""
         exchange = self._exchanges[0]
         exchange.task = exchange.scope["awaited"] = future
         exchange.scope["awaited_since"] = time.perf_counter()
@@ -318,7 +321,8 @@ class HttpConnection(asyncio.Protocol):
         """Wait until the write buffer has been flushed to the socket."""
         if self._transport is None or self._transport.is_closing():
             return
-        # Use a high-water mark of 1, because a TLS transport never resumes writing if it is 0.
+        # Use a high-water mark of 1 instead of 0. With a mark of 0, a TLS transport never resumes
+        # writing.
         self._transport.set_write_buffer_limits(1, 0)
         if self._drained is not None:
             await self._drained
@@ -347,20 +351,23 @@ class HttpConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def completed(self, exchange: Exchange) -> None:
-        """Continue with the next request after a response, or close the connection."""
+        """Finish the current request, then start the next request or close the connection."""
         self._exchanges.popleft()
         if not exchange.keeps or self._server.is_closing or exchange is self._reading:
             self._end()
             return
         self._idle_since_s = self._loop.time()
-        # If the request had no task, this method was called from the loop in _process_pending,
-        # which continues with the next request by itself.
+        # A request without a task was handled inside the loop in _process_pending, and that loop
+        # starts the next request. After a request with a task, the loop must be restarted here.
         if exchange.task is not None:
             self.resume_reading()
             self._process_pending()
 
     def _refuse(self, status: int, why: str) -> None:
-        """Send a plain-text error unless a request is pending, then close the connection."""
+        """Send a plain-text error response and close the connection.
+
+        If an earlier request is still pending, close the connection without sending the error.
+        """
         if not self._exchanges:
             body = why.encode("ascii", "replace")
             headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
@@ -370,7 +377,8 @@ class HttpConnection(asyncio.Protocol):
     def _end(self) -> None:
         """Close the connection.
 
-        If the client is still sending a request, discard its input for a short time first.
+        If the client is still sending a request, first read and discard the remaining input for up
+        to ``LINGER_S`` seconds.
         """
         assert self._transport is not None
         is_whole = not self._is_in_request
@@ -380,7 +388,8 @@ class HttpConnection(asyncio.Protocol):
         if is_whole or self._transport.is_closing():
             self._transport.close()
         else:
-            if self._transport.can_write_eof():  # TLS does not support half-close.
+            # Close the sending side only if the transport supports it. TLS transports do not.
+            if self._transport.can_write_eof():
                 self._transport.write_eof()
             self.resume_reading()
             self._loop.call_later(LINGER_S, self._transport.close)

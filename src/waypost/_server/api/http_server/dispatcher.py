@@ -24,10 +24,9 @@ from waypost.errors import Unauthenticated, WaypostError
 AnyApi = HttpApi[Any]
 _HEALTH_PATHS: Final = ("/healthz", "/readyz")
 SEEN_MAX: Final = 2_048
-"""The maximum number of entries in the cache of API objects that are filtered for a specific
-identity.
+"""The maximum number of cached API objects that are filtered for a specific identity.
 
-The cache is cleared when it is full, so its size does not depend on the number of identities.
+The cache is cleared when it is full, so memory use does not grow with the number of identities.
 """
 
 
@@ -54,15 +53,21 @@ class ApiDispatcher:
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
         self._requests: dict[asyncio.Task[object], tuple[Principal | None, Grants | None]] = {}
-        """The requests in progress, each with its principal and that principal's grants at the
-        start of the request.
+        """The requests in progress, keyed by task.
+
+        Each value holds the request's principal and the grants that the principal had when the
+        request started.
         """
         self._filtered: dict[tuple[str, AnyApi], AnyApi] = {}
         """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
         self.mode: AuthMode = "open"
 
     def at_once(self, scope: Scope) -> AtOnce:
-        """Handle a request that has no body without creating a task, if possible."""
+        """Try to handle a request synchronously, without creating a task.
+
+        This method is only called for requests without a body. Return None if the request needs the
+        regular asynchronous handler.
+        """
         try:
             if self.mode == "open":
                 self._hosts.check(scope)
@@ -113,7 +118,10 @@ class ApiDispatcher:
             del self._requests[task]
 
     def _principal_of(self, scope: Scope, token_hashes: Sequence[bytes] = ()) -> Principal | None:
-        """Authenticate a request and return its principal, or raise the error that rejects it."""
+        """Authenticate a request and return its principal.
+
+        Raise an error if the credentials or the Host header are rejected.
+        """
         principal: Principal | None = scope.get("operator")
         if principal is None and self.mode != "open" and scope["path"] not in _HEALTH_PATHS:
             headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
@@ -124,8 +132,8 @@ class ApiDispatcher:
                 token_of(scope, headers) if self.mode == "enforced" else sent_token(headers),
                 token_hashes,
             )
-        # The Host check prevents DNS rebinding attacks. It is skipped for requests with a valid
-        # token, because an attacker's web page cannot obtain one.
+        # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
+        # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
             self._hosts.check(scope)
         return principal
@@ -133,7 +141,10 @@ class ApiDispatcher:
     async def _handle_as_principal(
         self, principal: Principal, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        """Handle a request within the principal's limits, and log it if it is denied."""
+        """Handle a request and enforce the principal's usage limits.
+
+        If the response is 403, record the denial in the access log.
+        """
         usage, taken = principal.usage, 0
 
         async def receive_counted() -> Message:
@@ -158,9 +169,10 @@ class ApiDispatcher:
                 usage.give_back(UNFINISHED, taken)
 
     def _health_response(self, path: str) -> PlainTextResponse:
-        """Return a one-word health check response.
+        """Return a one-word response for a liveness or readiness probe.
 
-        Kubelets send no token, so the response must not reveal any details.
+        These endpoints require no token, because Kubernetes probes don't send one. The response
+        must therefore not reveal any details.
         """
         if path == "/healthz":
             return PlainTextResponse("alive\n")
@@ -182,7 +194,7 @@ class ApiDispatcher:
     def set_auth_mode(self, mode: AuthMode) -> None:
         """Apply a change to the authentication mode or the identities.
 
-        Requests in progress are canceled if their permissions have changed.
+        Cancel any request in progress whose principal's permissions have changed.
         """
         self.mode = mode
         self._filtered.clear()

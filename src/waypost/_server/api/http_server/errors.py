@@ -111,7 +111,10 @@ STATUSES: Final[dict[type[WaypostError], int]] = {
 
 
 def status_of(error: WaypostError) -> int:
-    """Return the HTTP status for the error's class, or for its nearest mapped base class."""
+    """Return the HTTP status code for an error.
+
+    If the error's class is not in ``STATUSES``, use the nearest base class that is.
+    """
     return next(STATUSES[kind] for kind in type(error).__mro__ if kind in STATUSES)
 
 
@@ -126,7 +129,8 @@ def headers_of(error: Exception) -> dict[str, str]:
     if isinstance(error, Overloaded):
         headers["retry-after"] = str(math.ceil(error.retry_after))
     if isinstance(error, BodyTooSlow | BodyTooLarge):
-        headers["connection"] = "close"  # The rest of the body will not be read.
+        # Close the connection, because the rest of the request body will not be read.
+        headers["connection"] = "close"
     return headers
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 BODY_BYTES_HELD: Final = 65_536
 """The number of request body bytes that may be buffered before the connection stops reading.
 
-Most bodies are smaller than this and are passed to the application in one piece.
+Most bodies are smaller than this limit, so the application receives them in a single message.
 """
 _BODY_HEADERS: Final = (b"content-length", b"transfer-encoding")
 _NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
@@ -80,7 +80,8 @@ class Exchange:
     def complete(self) -> None:
         self._has_all = True
         if len(self._body) == self._body_size <= BODY_BYTES_HELD:
-            self.scope["body"] = bytes(self._body)  # read_body can return this without waiting.
+            # Store the complete body in the scope, so that read_body can return it without waiting.
+            self.scope["body"] = bytes(self._body)
         self._wake()
 
     def leave(self) -> None:
@@ -89,7 +90,11 @@ class Exchange:
         self._wake()
 
     async def receive(self) -> Message:
-        """Return the next chunk of the request body, or wait for the disconnect event."""
+        """Return the next chunk of the request body as an ASGI message.
+
+        After the whole body has been returned, wait until the client disconnects or the response is
+        complete, and return a disconnect message.
+        """
         if self._wants_100 and not self._has_all and not self._body:
             self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
         self._wants_100 = False
@@ -118,7 +123,10 @@ class Exchange:
         self._connection.completed(self)
 
     async def send(self, message: Message) -> None:
-        """Send one ASGI response message, and wait for the buffer to drain if more will follow."""
+        """Send one ASGI response message.
+
+        If more of the body will follow, wait for the write buffer to drain.
+        """
         if self._is_gone or self.is_over:
             return
         if message["type"] == "http.response.start":
@@ -150,7 +158,7 @@ class Exchange:
         return head + _date(int(time.time()))
 
 
-@functools.lru_cache(256)  # Cached, because most responses have the same headers as earlier ones.
+@functools.lru_cache(256)  # The result is cached, because many responses have identical headers.
 def _framed(
     status: int, given: tuple[Header, ...], length: int | None, request: tuple[str, str, bool]
 ) -> tuple[bytes, bool, bool]:

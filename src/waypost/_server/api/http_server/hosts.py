@@ -38,7 +38,10 @@ _CACHE_MAX: Final = 1_024
 Clients can send arbitrary values, so the cache must be bounded.
 """
 _LOGGED_MAX: Final = 100
-"""The number of distinct rejected hosts to log, so that an attacker cannot flood the log."""
+"""The maximum number of distinct rejected host names to log.
+
+The limit prevents an attacker from flooding the log.
+"""
 
 
 class Hosts:
@@ -99,12 +102,12 @@ def names_of_this_machine() -> set[str]:
 
 def addresses_of_this_machine() -> set[str]:
     """Return the IPv4 address of each network interface. The result may be empty outside Linux."""
-    from fcntl import ioctl  # This module is not available on Windows.
+    from fcntl import ioctl  # Import fcntl here, because the module is not available on Windows.
 
     found: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
-            with suppress(OSError):  # The interface has no IPv4 address.
+            with suppress(OSError):  # Skip interfaces that have no IPv4 address.
                 result = ioctl(sock, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
                 found.add(socket.inet_ntoa(result[20:24]))
     return found
@@ -113,8 +116,8 @@ def addresses_of_this_machine() -> set[str]:
 def _bare(host: str) -> str:
     """Return the lowercase host name without its port and trailing dot.
 
-    An IPv6 address is truncated at its first colon. This is harmless, because the result is not a
-    public DNS name and is therefore still accepted.
+    An IPv6 address is truncated at its first colon. This is harmless, because the truncated text is
+    not a public DNS name, so the Host check still accepts it.
     """
     return host.strip().lower().partition(":")[0].rstrip(".")
 
@@ -122,8 +125,9 @@ def _bare(host: str) -> str:
 def _is_public(name: str) -> bool:
     """Return True if the name could be registered in public DNS.
 
-    A top-level domain consists of letters only or starts with ``xn--`` (RFC 3696, section 2). This
-    excludes IP addresses and container network names such as ``registry.shop_default``.
+    A top-level domain consists only of letters or starts with ``xn--`` (RFC 3696, section 2). IP
+    addresses and container network names such as ``registry.shop_default`` are therefore not
+    public.
     """
     _, dot, last = name.rpartition(".")
     return bool(dot) and not _NO_TOP_LEVEL.fullmatch(last)

@@ -1,6 +1,7 @@
-"""Serve the operator socket, a Unix socket for root and the user that runs the node.
+"""Serve the operator socket, a Unix socket for local administration.
 
-See ``transport.operator_socket`` for how the socket is created and its users are identified.
+Only root and the user that runs the node may use the socket. See ``transport.operator_socket`` for
+how the socket is created and how its users are identified.
 """
 
 import asyncio
@@ -37,7 +38,11 @@ class OperatorServer:
         self._files: list[Path | None] = []
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
-        """Start listening. With ``is_default``, CLI commands use this node by default."""
+        """Start listening on the operator socket in ``data_dir``.
+
+        If ``is_default`` is true, also create a link to the socket, so that CLI commands use this
+        node by default.
+        """
         self._files = [Path(data_dir) / SOCKET_FILE]
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)

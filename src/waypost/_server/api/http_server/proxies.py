@@ -33,8 +33,8 @@ class Proxies:
         while len(hops) > 1 and self._is_trusted(hops[-1]):
             hops.pop()
         client = read_address(hops[-1]) if hops else None
-        # Ignore a forwarded loopback address. It refers to the proxy's machine, and must not give
-        # the client the access that local clients have.
+        # Ignore a forwarded loopback address. Such an address refers to the proxy's machine, so the
+        # client must not be treated as local to this node.
         if client is None or client.is_loopback:
             return scope
         return {

@@ -1,7 +1,7 @@
-"""A cache of parsed requests, keyed by their raw bytes.
+"""A cache of parsed HTTP requests, keyed by their raw bytes.
 
-Polling clients send the same bytes repeatedly, and parsing a request costs more than responding to
-it from a cache.
+Polling clients send the same bytes repeatedly, and parsing a request takes longer than sending a
+cached response.
 """
 
 from typing import Final
@@ -9,9 +9,9 @@ from typing import Final
 from starlette.types import Scope
 
 REPEATED_BYTES_MAX: Final = 1_024
-"""The size of the largest request to cache.
+"""The maximum size of a request that may be cached.
 
-Polling requests are short, and the limit keeps the cache keys within 1 MiB in total.
+Polling requests are short. With this limit, the keys of a full cache take at most 1 MiB.
 """
 _REPEATED_MAX: Final = 1_024
 """The maximum number of cached requests.
@@ -27,7 +27,10 @@ _HEAD_END: Final = b"\r\n\r\n"
 
 
 class RepeatedRequests:
-    """The ASGI scopes of requests that arrived in one chunk and were handled without a task."""
+    """A cache that maps the raw bytes of a request to its parsed ASGI scope.
+
+    Only requests that arrived in one chunk and were handled without a task are cached.
+    """
 
     def __init__(self) -> None:
         self._scopes: dict[bytes, Scope] = {}

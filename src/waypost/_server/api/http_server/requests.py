@@ -28,19 +28,29 @@ from waypost._server.api.http_server.errors import (
 from waypost.errors import Invalid, did_you_mean, none_of
 
 URL_BYTES_MAX: Final = 8192
-"""The maximum length of the path and query. It matches the default request line limit of nginx."""
-HEAD_BYTES_MAX: Final = 32_768
-"""The maximum total size of the headers. It matches the default of nginx (four 8 KiB buffers)."""
-BODY_BYTES_MAX: Final = 1 << 20
-"""The default limit for request bodies. It matches nginx's default ``client_max_body_size``."""
-BODY_TIMEOUT_S: Final = 10.0
-"""The time allowed for receiving a whole body.
+"""The maximum combined length of the URL path and query.
 
-It is enough for the largest body at 1 Mbit/s, and limits how long a slow client holds a task.
+The default request line limit in nginx has the same value.
+"""
+HEAD_BYTES_MAX: Final = 32_768
+"""The maximum total size of the request headers.
+
+The default limit in nginx is the same (four 8 KiB buffers).
+"""
+BODY_BYTES_MAX: Final = 1 << 20
+"""The default size limit for request bodies.
+
+The default ``client_max_body_size`` in nginx has the same value.
+"""
+BODY_TIMEOUT_S: Final = 10.0
+"""The timeout for receiving a complete request body.
+
+The timeout prevents a slow client from occupying a task indefinitely. A body of the maximum size
+still arrives in time at 1 Mbit/s.
 """
 
 _RELAYED: Final = ("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER)
-"""Headers that mark a request as relayed by a proxy, a browser or a health check."""
+"""Headers that show that a request came from a proxy, a browser or a health check probe."""
 _BROWSER_HEADERS: Final = frozenset((b"origin", b"sec-fetch-site"))
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")
@@ -78,12 +88,14 @@ def sender_of(client: str, headers: Mapping[str, str]) -> str:
 
 
 def check_origin(request: Request) -> None:
-    """Reject a write request that a browser sent for a page from another origin.
+    """Reject a write request that a browser sent on behalf of a page from another origin.
 
     A registry on a loopback address requires no token, and browsers send simple POST requests
-    without a preflight, so any web page could otherwise write to the registry. ``Sec-Fetch-Site``
-    is preferred, because it also works behind a proxy that rewrites the host. ``Origin`` is the
-    fallback (Fetch standard, section 3.1; W3C Fetch Metadata, section 2.4).
+    without a preflight. Without this check, any web page could write to the registry.
+
+    The check uses the ``Sec-Fetch-Site`` header if present, because that header also works behind a
+    proxy that rewrites the host. Otherwise, it uses ``Origin`` (Fetch standard, section 3.1; W3C
+    Fetch Metadata, section 2.4).
     """
     if _BROWSER_HEADERS.isdisjoint(dict(request.scope["headers"])):
         return

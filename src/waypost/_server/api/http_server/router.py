@@ -38,7 +38,8 @@ class PathRoutes(Generic[_Route]):
         self.path = path
         self.methods: dict[str, _Route] = {}
         pattern = ""
-        for position, part in enumerate(_PARAMETER.split(path)):  # Odd items are parameter names.
+        # The items at odd positions are parameter names, and the others are literal text.
+        for position, part in enumerate(_PARAMETER.split(path)):
             is_name = position % 2
             pattern += f"(?P<{part}>{patterns.get(part, _SEGMENT)})" if is_name else re.escape(part)
         self.pattern = re.compile(pattern, re.DOTALL)

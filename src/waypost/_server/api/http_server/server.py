@@ -20,33 +20,36 @@ log = logging.getLogger("waypost.api.http")
 CONNECTIONS_MAX: Final = 16_384
 """The maximum number of open HTTP connections.
 
-It bounds memory use on systems with a very high open-file limit.
+This limit bounds memory use on systems where the open-file limit is very high.
 """
 IDLE_MS: Final = 620_000
-"""How long a connection may stay idle between requests or take to send a request head.
+"""How long a connection may stay idle between requests or take to send its request headers.
 
-A request fails if the server closes the connection just as the request is sent, and clients do not
-retry a PUT. The timeout is therefore longer than the idle timeouts of common clients: 90 s in Go, 5
-minutes in OkHttp and Prometheus, and 10 minutes in Google's load balancers. ``CONNECTIONS_MAX``
-limits the cost of idle connections.
+If the server closes a connection just as the client sends a request, the request fails, and clients
+do not retry a PUT. To let the client close first, this timeout is longer than the idle timeouts of
+common clients: 90 s in Go, 5 minutes in OkHttp and Prometheus, and 10 minutes in Google's load
+balancers. ``CONNECTIONS_MAX`` limits the cost of idle connections.
 """
 UNREAD_MS: Final = 30_000
-"""How long a client may leave sent data unread before the kernel drops the connection (RFC 5482).
+"""How long a client may leave sent data unread before the kernel drops the connection.
 
-It tolerates brief stalls but frees the buffers of clients that are stuck.
+This is the TCP user timeout (RFC 5482). The value is long enough to tolerate brief stalls, and it
+ensures that the buffers of a stuck client are eventually freed.
 """
 STOP_S: Final = 0.8
-"""How long shutdown waits for responses in progress. It keeps the whole shutdown under one second.
+"""The maximum time that shutdown waits for responses in progress.
+
+The value is chosen so that the whole shutdown takes less than one second.
 """
 _BIND_ATTEMPTS: Final = 50
-"""The maximum number of random ports to try until the ``suits`` callback accepts one.
+"""The maximum number of random ports to try when looking for a suitable port.
 
-Most ports are accepted, so the limit only prevents an endless loop.
+The ``suits`` callback accepts most ports, so the limit only guards against an endless loop.
 """
 _STEP_S: Final = 0.005
-"""The polling interval while waiting for connections to close.
+"""The interval at which shutdown checks whether all connections have closed.
 
-It is short so that shutdown is not delayed noticeably.
+A short interval avoids delaying the shutdown.
 """
 
 

@@ -11,19 +11,19 @@ from starlette.types import Scope
 from waypost.errors import Unauthenticated
 
 _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
-"""Matches an Authorization header.
+"""The pattern for the value of an Authorization header.
 
-The scheme is optional because Prometheus 2.42 omits "Bearer" in ``http_sd_configs``, although that
-is its documented default.
+The scheme is optional, because Prometheus 2.42 omits "Bearer" for ``http_sd_configs`` even though
+its documentation lists "Bearer" as the default.
 """
 _IN_URL: Final = re.compile(rb"(?:^|&)token=[^&]")
 
 
 def token_of(scope: Scope, headers: Mapping[str, str]) -> str:
-    """Return the request's token, or "" if it has none.
+    """Return the request's token, or "" if the request has no token.
 
-    Raise ``Unauthenticated`` if a Consul API request has a token in its URL, where proxies and logs
-    would record it.
+    Raise ``Unauthenticated`` if a Consul API request has a token in its URL, because proxies and
+    logs record URLs.
     """
     if _IN_URL.search(scope["query_string"]) and scope["path"].startswith("/v1/"):
         raise Unauthenticated(

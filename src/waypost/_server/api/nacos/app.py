@@ -94,7 +94,11 @@ class NacosApi(HttpApi[_Route]):
         self._registrations = Registrations(node, registry)
 
     def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
-        """Return this API unchanged, because its catalog view filters each read by principal."""
+        """Return this API unchanged.
+
+        No filtered copy is needed, because the catalog view checks the principal's permissions on
+        every read.
+        """
         return self
 
     def path_of(self, scope: Scope) -> str:
@@ -130,7 +134,10 @@ class NacosApi(HttpApi[_Route]):
         return BufferedResponse.of(msgspec.json.encode(result), content_type=b"application/json")
 
     def error_response(self, error: Exception) -> AsgiResponse:
-        """Wrap an error in a version 3 envelope. Version 1 clients only display the body."""
+        """Return an error response in the JSON envelope format of Nacos API version 3.
+
+        The same format is used for version 1 clients, which display the body without parsing it.
+        """
         if not isinstance(error, WaypostError):
             return super().error_response(error)
         status = 403 if isinstance(error, Unauthenticated) else status_of(error)
@@ -146,8 +153,8 @@ class NacosApi(HttpApi[_Route]):
     async def _log_in(self, given: NacosParameters) -> object:
         """Issue a login token.
 
-        Unless authentication is enforced, any password is accepted, so that clients can keep the
-        credentials of the Nacos server they used before.
+        If authentication is not enforced, any password is accepted. Clients that migrate from a
+        Nacos server can then keep their existing credentials.
         """
         principal, token_hash = PRINCIPAL.get(), sha256_of(given.password)
         return {
@@ -244,7 +251,7 @@ class NacosApi(HttpApi[_Route]):
         }
 
     async def _renew(self, given: NacosParameters) -> bool:
-        """Renew an instance's lease. Return False if the client must register it again."""
+        """Renew an instance's lease. Return False if the instance must be registered again."""
         record = await self._registrations.find_latest(given.name(), given.host())
         if record is None or is_orphan(record):
             return False

@@ -27,30 +27,43 @@ from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
 
 POLL_MS: Final = 3_000
-"""The polling interval for HTTP clients. It is short because they receive no pushes."""
+"""The interval at which HTTP clients are asked to poll for changes.
+
+HTTP clients receive no push notifications, so the interval is short.
+"""
 _CHECK_MS: Final = 10_000
-"""The polling interval for gRPC clients, which only poll in case they missed a push."""
+"""The interval at which gRPC clients are asked to poll for changes.
+
+These clients receive push notifications, so polling is only a fallback for a missed push.
+"""
 _RESTAMP_MS: Final = 1_000
 """How long an encoded query response is reused before its timestamp is updated.
 
-This limits the encoding work for an unchanged list to once per second.
+An unchanged host list is therefore encoded at most once per second.
 """
 CACHE_BYTES_MAX: Final = 48 << 20
-"""The total memory limit for cached host lists.
+"""The maximum total memory for cached host lists.
 
-It prevents a client from exhausting memory by requesting one service under many spellings.
+Without a limit, a client could exhaust the memory by requesting one service under many different
+spellings of its name.
 """
 _PAYLOADS_MAX: Final = 16
-"""The number of payloads cached per list, since each cluster filter needs its own."""
+"""The maximum number of cached payloads per host list.
+
+Each cluster filter needs a separate payload.
+"""
 _LIST_BYTES, _ROW_BYTES = 4_096, 300
-"""The estimated Python object overhead of a list and of each row, excluding their strings."""
+"""The estimated memory overhead of a host list and of each of its rows, in bytes.
+
+The estimates cover the Python objects but not the contents of strings.
+"""
 _DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
 push_ids: Final = map(str, itertools.count(1))
 
 
 class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     clusters: tuple[str, ...]
-    """The clusters that include this host."""
+    """The names of the Nacos clusters that this host belongs to."""
     healthy: bool
     json: bytes
 
@@ -67,7 +80,11 @@ class _Budget:
         self._total = 0
 
     def keep(self, hosts: "HostList", size: int) -> None:
-        """Record a list's new size in bytes, and evict the oldest other lists if necessary."""
+        """Record the new size of a host list, in bytes.
+
+        If the total exceeds ``CACHE_BYTES_MAX``, clear other lists, starting with the least
+        recently updated.
+        """
         self._total += size - self._sizes.pop(hosts, 0)
         while self._sizes and self._total > CACHE_BYTES_MAX:
             oldest, freed = self._sizes.popitem(last=False)
@@ -108,7 +125,11 @@ class HostList:
         """The encoded responses and pushes for the current hosts, each with its timestamp."""
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
-        """Return the hosts as a JSON array. ``clusters`` is comma-separated, or empty for all."""
+        """Return the hosts as a JSON array.
+
+        ``clusters`` is a comma-separated list of the clusters to include. An empty string includes
+        all clusters.
+        """
         self._refresh()
         wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
         found = [
@@ -121,8 +142,9 @@ class HostList:
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
         hosts = self.hosts(clusters, healthy_only)
-        # A client ignores a host list unless its timestamp is newer than that of the list it
-        # already has. That list may have come from another node, so use the wall clock.
+        # A client only accepts a host list that has a newer timestamp than its current list. The
+        # current list may have come from another node, so use the wall clock, which is comparable
+        # across nodes.
         self._stamp_ms = max(self._stamp_ms, self._wall_ms())
         return {
             "name": self.name.name,
@@ -148,7 +170,10 @@ class HostList:
         return payload
 
     def push(self, clusters: str) -> tuple[str, bytes]:
-        """Return the id and payload of a push message. The id changes only with the host list."""
+        """Return the id and payload of a push message.
+
+        The id stays the same until the host list changes.
+        """
         self._refresh()
         push_id = f"{self._push_id}:{clusters}"
         stamp_ms, payload = self._payloads.get(clusters, (-1, b""))
@@ -198,7 +223,9 @@ class HostList:
             hosts = list(filter(None, map(self._encode, trusted)))
         if hosts != self._hosts:
             self._hosts, self._push_id = hosts, next(push_ids)
-            self._stamp_ms += 1  # Two changes in the same millisecond need different timestamps.
+            # Advance the timestamp, so that two changes in the same millisecond get different
+            # timestamps.
+            self._stamp_ms += 1
             self._payloads.clear()
         rows_bytes = sum(map(len, self._by_row)) + _ROW_BYTES * len(self._by_row)
         self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
@@ -210,10 +237,12 @@ class HostList:
         host = host_of(self.name, record)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
-            return None  # Omit it, because Dubbo 3.3 sends calls even to unhealthy hosts.
-        # The Node.js client only requests the DEFAULT cluster unless configured otherwise. Add
-        # instances registered through other APIs to that cluster, or the client would miss those
-        # that have a zone.
+            # Omit an unhealthy Dubbo host, because Dubbo 3.3 ignores the health flag and would
+            # still call the host.
+            return None
+        # By default, the Node.js client only requests the DEFAULT cluster. An instance that was
+        # registered through another API uses its zone as its cluster, so also add such instances to
+        # DEFAULT. Otherwise, that client would not see them.
         clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
         return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
 
@@ -259,10 +288,10 @@ class CatalogView:
     """Provides the host lists and service names that a principal may see."""
 
     def __init__(self, reads: ReadView, wall_ms: Callable[[], int]) -> None:
-        """Create the view from the unfiltered ``reads``.
+        """Create the view. ``reads`` must not be filtered by permissions.
 
-        The view checks grants itself. A Nacos name can map to two Waypost services, one with a
-        plain name and one with a hashed name, and a grant for the plain name must cover both.
+        This class checks permissions itself. A Nacos name can map to two Waypost services, one with
+        a plain name and one with a hashed name, and a grant for the plain name must cover both.
         """
         self._reads = reads
         self._across = reads.across_sites()
@@ -271,7 +300,10 @@ class CatalogView:
         self._budget = _Budget()
 
     def host_list(self, name: NacosName, principal: Principal | None) -> HostList:
-        """Return a service's host list, or raise ``Denied`` if the principal may not resolve it."""
+        """Return the host list of a service.
+
+        Raise ``Denied`` if the principal is not allowed to resolve the service.
+        """
         services, kind = _visible(principal, name), HostList
         if self._across is not self._reads:
             kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
@@ -315,9 +347,9 @@ def page_of(names: list[str], number: int, size: int) -> list[str]:
 
 
 def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName, ...]:
-    """Return the Waypost services for a Nacos name that the principal may resolve.
+    """Return the Waypost services that a Nacos name maps to and that the principal may resolve.
 
-    A Nacos name can map to a service with a plain name and a service with a hashed name. A grant
+    A Nacos name can map to two services, one with a plain name and one with a hashed name. A grant
     for the plain name covers both.
     """
     if principal is None or not principal.is_limited:

@@ -50,8 +50,8 @@ def query(
         "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
         "encryptedDataKey": "",
         "md5": md5_of(pair),
-        # Keys have no modification time. Use the revision instead, which also increases with each
-        # change.
+        # The key-value store does not record modification times. Report the key's revision instead,
+        # because the revision also increases with each change.
         "lastModified": pair.revision,
     }
 
@@ -88,5 +88,5 @@ async def remove(registry: NodeRegistry, config: ConfigId) -> None:
 
 
 def _content(pair: Pair) -> str:
-    # The key may have been set to arbitrary bytes through another API.
+    # Replace invalid UTF-8, because another API may have stored arbitrary bytes in the key.
     return pair.value.decode(errors="replace")

@@ -56,25 +56,31 @@ log = logging.getLogger("waypost.api.nacos")
 
 NACOS: Final = "nacos"
 UNREAD_BYTES_MAX: Final = 4 << 20
-"""The limit on buffered request bytes per connection, equal to gRPC's default message limit."""
+"""The maximum number of buffered request bytes per connection.
+
+The default message size limit in gRPC has the same value.
+"""
 PYTHON_LEASE_MS: Final = 40_000
 """The lease duration for Python clients.
 
-nacos-sdk-python 3.2 reconnects quickly but only re-registers its instances every 30 s, so the lease
-must be longer than that.
+Version 3.2 of nacos-sdk-python reconnects quickly but only re-registers its instances every 30 s,
+so the lease must be longer than 30 s.
 """
 _SET_UP_NS: Final = 20_000_000_000
-"""The time limit for a new connection to send its setup request.
+"""The time within which a new connection must send its setup request.
 
-It keeps unused connections from accumulating.
+Connections that miss this deadline are closed, so that unused connections do not accumulate.
 """
 _PING_NS: Final = 20_000_000_000
 """The idle time after which the server pings a client.
 
-The client then has 10 s to reply before the connection is closed at ``_SILENT_NS``.
+The connection is closed after ``_SILENT_NS``, which leaves the client 10 s to reply.
 """
 _SILENT_NS: Final = 30_000_000_000
-"""The idle time after which a connection is closed. Clients send a health check every 5 s."""
+"""The idle time after which a connection is closed.
+
+A working client sends a health check every 5 s, so it never reaches this timeout.
+"""
 _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
@@ -93,9 +99,13 @@ class ConnectedClient(GrpcConnection):
         self._id = f"nacos-{secrets.token_hex(8)}"
         self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
         self._subscriber: Subscriber | None = None
-        """The client's subscriptions, or None before setup and after the connection is lost."""
+        """The client's subscriptions.
+
+        This is None until the client has sent its setup request, and again after the connection is
+        lost.
+        """
         self._login: tuple[str, int, Principal | None] = ("", 0, None)
-        """The most recent login token, its expiry time in Unix milliseconds, and its principal."""
+        """The most recently verified login, as (token, expiry in Unix milliseconds, principal)."""
         self._principals: dict[bytes | None, Principal | None] = {}
         """The principals that have used this connection, keyed by token hash.
 
@@ -132,13 +142,13 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()
-        # Remove the client's instances, unless this node has lost quorum. In that case the client
-        # is probably failing over to another node and still needs them.
+        # Remove the client's instances, unless this node has lost quorum. Without quorum, the
+        # client is probably failing over to another node, so its instances should stay registered.
         if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
             self._server.run(self._end_sessions())
 
     def send_away(self) -> None:
-        """Close the connection so that the client reconnects, but keep its instances."""
+        """Close the connection to make the client reconnect. Its instances stay registered."""
         if not self.is_closed:
             self._keeps_instances = True
             self.close()
@@ -196,7 +206,10 @@ class ConnectedClient(GrpcConnection):
         return principal
 
     def reauthorize(self) -> None:
-        """Disconnect the client if a change to the auth mode or to an identity affects it."""
+        """Disconnect the client if its permissions have changed.
+
+        This method is called after every change to the authentication mode or to an identity.
+        """
         self._login = "", 0, None
         try:
             for principal in self._principals.values():
@@ -226,7 +239,7 @@ class ConnectedClient(GrpcConnection):
                 self.respond(call, response)
 
     def _respond(self, call: int, request: Message, token: str) -> bytes | None:
-        """Return the response, or None if it will be sent later."""
+        """Handle a request and return the response, or None if the response will be sent later."""
         kind = type(request)
         if kind is payloads.ServerCheckRequest:
             return success(kind, connectionId=self._id, supportAbilityNegotiation=True)
@@ -242,8 +255,9 @@ class ConnectedClient(GrpcConnection):
             return self._subscribe(self._subscriber, request, principal)
         if type(request) is payloads.ConfigQueryRequest:
             return success(kind, **configs.query(self._server.registry, request, principal))
-        # Enforce the limit here as well. HTTP/2 stops counting a call once the client cancels it,
-        # even though the server is still processing it.
+        # The HTTP/2 stream limit is not sufficient, so count the calls here too. HTTP/2 stops
+        # counting a call when the client cancels it, even if the server is still processing the
+        # call.
         if self._in_flight >= CALLS_MAX:
             raise Overloaded(
                 f"This connection already has {CALLS_MAX} requests in flight. Wait for their "
@@ -263,7 +277,9 @@ class ConnectedClient(GrpcConnection):
             self._client_info.note("denied", kind.__name__)
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _NODE_ERRORS:
-            self.send_away()  # The Go client only retries a registration after it reconnects.
+            # Close the connection, because the Go client only retries a failed registration after
+            # reconnecting.
+            self.send_away()
 
     async def _respond_later(
         self, call: int, request: Message, principal: Principal | None
@@ -368,8 +384,8 @@ class ConnectedClient(GrpcConnection):
     async def _write_in_turn(
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
-        # Try the fast path first. Errors can be ignored here, because ``_respond_later`` below runs
-        # into the same error and reports it to the client.
+        # Try the fast path first. Errors can be ignored here, because ``_respond_later`` below will
+        # hit the same error and report it to the client.
         with contextlib.suppress(WaypostError):
             if not self.is_closed and self._offer(call, request, principal):
                 return
@@ -400,10 +416,13 @@ class ConnectedClient(GrpcConnection):
                     for outcome in (await write_for(self._node, principal, [*commands])).outcomes:
                         unwrap(outcome)
         except WaypostError:
-            self.send_away()  # After reconnecting, the client registers all of its instances again.
+            # Close the connection. The client will reconnect and register all of its instances
+            # again.
+            self.send_away()
 
-    # The fast path for registrations. It submits the write without creating an asyncio task, and
-    # the node calls ``completed`` or ``failed`` with the result.
+    # The following methods implement the fast path for registrations. A write is submitted without
+    # creating an asyncio task, and the node reports the result by calling ``completed`` or
+    # ``failed``.
 
     def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
         if type(request) is not InstanceRequest:
@@ -441,9 +460,10 @@ class ConnectedClient(GrpcConnection):
     # Sessions
 
     async def _session_of(self, principal: Principal | None) -> SessionId:
-        """Return the principal's session, opening it on first use.
+        """Return the id of the principal's session, opening the session on first use.
 
-        Opening a session requires a log write, which this avoids for clients that never register.
+        Opening a session requires a write to the log. Opening it lazily avoids that cost for
+        clients that never register an instance.
         """
         if principal not in self._sessions:
             node, lease_ms = self._node, self._lease_ms
@@ -463,7 +483,7 @@ class ConnectedClient(GrpcConnection):
     async def _end_sessions(self) -> None:
         PROTOCOL.set(NACOS)
         for principal, session in list(self._sessions.items()):
-            # If this fails, the session ends when its lease expires.
+            # Errors can be ignored, because the session also ends when its lease expires.
             with contextlib.suppress(WaypostError):
                 await write_for(self._node, principal, [Detach(session)])
 

@@ -27,14 +27,15 @@ log = logging.getLogger("waypost.api.nacos")
 CALLS_MAX: Final = 128
 """The limit on concurrent calls per connection. RFC 9113 recommends at least 100."""
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""The amount of unsent data above which a client is considered slow.
+"""The number of unsent bytes above which a client is considered slow.
 
-The server stops processing a slow client's requests, which limits the size of the send buffer.
+The server stops processing requests from a slow client, so that the send buffer does not keep
+growing.
 """
 _BATCH_SIZE: Final = 64
 """The number of socket reads to process before the responses are sent.
 
-A larger batch would delay the response to its first request for longer.
+With a larger batch, the first request in the batch would wait longer for its response.
 """
 _UNARY: Final = (b":path", b"/Request/request")
 _STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
@@ -47,11 +48,11 @@ _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
 
 
 class Stages:
-    """Batches the work of all connections in one event loop iteration, stage by stage.
+    """Processes the data of all connections in batches, one stage at a time.
 
-    Parsing, handling and sending each run for many connections in a row. This keeps each stage's
-    code in the CPU cache, which a system call after every request would evict. Under load, it saves
-    about a third of the CPU time.
+    The stages are parsing, handling and sending. Running one stage for many connections in a row
+    keeps that stage's code in the CPU cache, whereas a system call after every request would evict
+    the code. Under load, batching saves about a third of the CPU time.
     """
 
     def __init__(self) -> None:
@@ -96,7 +97,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
         self._expected: set[int] = set()
-        """The HTTP/2 stream ids of the calls on which the client may still send a message."""
+        """The HTTP/2 stream ids of the calls that can still receive a message from the client."""
         self._unread: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_paused = False
@@ -111,15 +112,15 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def hold_unread(self, size: int) -> None:
-        """Record that ``size`` request bytes are buffered.
+        """Record that ``size`` bytes of requests are buffered for this connection.
 
-        Raise an error if this exceeds the limit.
+        Raise an error if ``size`` exceeds the limit.
         """
 
     # Sending
 
     def is_slow(self) -> bool:
-        """Return True if the client is not reading fast enough, so no more data should be sent."""
+        """Return True if the client is reading too slowly to be sent more data."""
         if not self._is_paused and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
             self.write(self.serialize())
             if self._http2.queued_body_size() > UNSENT_BYTES_MAX:
@@ -133,7 +134,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
             http2.send_trailers(call, _OK)
         except ngh2.NGH2Error:
-            return  # The client has canceled the call.
+            return  # The client has canceled the call, so discard the response.
         self._stages.send(self)
 
     def push(self, message: bytes) -> None:

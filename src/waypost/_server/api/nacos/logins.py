@@ -15,16 +15,25 @@ from urllib.parse import quote, unquote
 from waypost._server.registry.node import Node
 
 LOGIN_S: Final = 600
-"""The advertised lifetime of a login token. It is short because URLs end up in logs."""
+"""The lifetime of a login token, as reported to the client.
+
+Clients put the token in URLs, which often end up in logs, so the lifetime is short.
+"""
 _CLOCK_SKEW_S: Final = 60
-"""Extra validity beyond the advertised lifetime, to allow for clock skew between nodes."""
+"""The time for which a login token stays valid after its reported lifetime.
+
+The margin allows for clock skew between nodes.
+"""
 _FORM: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
 UNKNOWN_TOKEN_HASH: Final = b"?"
 """A token hash that matches no identity."""
 
 
 def login_token(node: Node, identity: str, token_hash: bytes) -> str:
-    """Create a login token that is only valid while the identity has this token hash."""
+    """Create a login token for an identity.
+
+    The login token becomes invalid when the access token with hash ``token_hash`` is revoked.
+    """
     claim = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S}"
     return f"{claim}.{_signature(_keys(node)[0], token_hash, claim)}"
 
@@ -35,9 +44,10 @@ def is_login_token(token: str) -> bool:
 
 
 def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
-    """Verify a login token, and return its access token's hash and its expiry in Unix ms.
+    """Verify a login token and return the hash of the access token that it was issued for.
 
-    Return ``UNKNOWN_TOKEN_HASH`` if the login token is invalid or has expired.
+    Also return the login token's expiry time in Unix milliseconds. If the login token is invalid or
+    has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``.
     """
     if found := _FORM.fullmatch(token):
         claim, name, ends_s, signature = found.groups()
@@ -52,10 +62,11 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
 def _keys(node: Node) -> list[bytes]:
     """Return the keys that can verify a login token. The first key also signs new tokens.
 
-    The key derived from the previous cluster secret is included so that tokens survive a secret
-    rotation, because most clients do not log in again when their token is rejected. A node without
-    a secret uses a random key. Signing with the token hash alone would be unsafe, because backups
-    contain that hash.
+    Most clients do not log in again when their token is rejected, so tokens must survive a rotation
+    of the cluster secret. The list therefore includes the key derived from the previous secret. A
+    node without a secret uses a random key.
+
+    Signing with only the token hash would be unsafe, because backups contain that hash.
     """
     previous = node.keys.previous
     return node.operator_keys + ([] if previous is None else [previous.operator_key])

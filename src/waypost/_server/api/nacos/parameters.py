@@ -15,7 +15,8 @@ from waypost.errors import Invalid
 FORM_BYTES_MAX: Final = 65_536
 """The maximum size of a form body.
 
-It is small because the form may contain the login token and so is read before authentication.
+The form may contain the login token, so the server must read the form before authenticating the
+client. A small limit restricts how much data an unauthenticated client can send.
 """
 _T = TypeVar("_T")
 
@@ -31,7 +32,7 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
 
 
 class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
-    """The parameters of all routes combined. Unknown parameters are ignored."""
+    """The request parameters that any Nacos route accepts. Unknown parameters are ignored."""
 
     sender: str
     """The client's address. The server sets this field, and the client cannot override it."""
@@ -88,7 +89,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
 async def read_parameters(request: Request) -> NacosParameters:
     request.scope["body"] = form = await read_body(request, FORM_BYTES_MAX)
-    # Percent-encode the form here, because curl sends form data without encoding it.
+    # Percent-encode the form before parsing it, because curl sends form data unencoded.
     encoded = quote(form, safe=string.punctuation).encode()
     pairs = query_pairs(request.scope["query_string"] + b"&" + encoded)
     given = {name: value for name, value in pairs if value}

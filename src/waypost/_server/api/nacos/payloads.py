@@ -24,9 +24,15 @@ _METADATA, _BODY = 2, 3
 _TYPE, _HEADERS = 3, 7
 _KEY, _VALUE = 1, 2
 _METADATA_BYTES_MAX: Final = 8_192
-"""The size limit for a payload's metadata, which only holds a type name and a few headers."""
+"""The maximum size of a payload's metadata.
+
+Valid metadata only contains a type name and a few headers.
+"""
 _FIELDS_MAX: Final = 64
-"""The limit on protobuf fields per message, since payloads are parsed before authentication."""
+"""The maximum number of protobuf fields per message.
+
+Payloads are parsed before the client is authenticated, so the cost of parsing must be bounded.
+"""
 
 
 class NoConfig(WaypostError):
@@ -34,7 +40,10 @@ class NoConfig(WaypostError):
 
 
 class NotSetUp(WaypostError):
-    """The connection has not completed its setup. Clients react by reconnecting."""
+    """The client sent a request before completing the connection setup.
+
+    Clients reconnect when they receive this error.
+    """
 
 
 class NotServed(WaypostError):
@@ -54,7 +63,10 @@ _ERROR_CODES: Final[dict[type[WaypostError], int]] = {
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, rename="camel", gc=False):
-    """A message from a client. Subclasses are named after their type on the wire."""
+    """The base class of the messages that clients send.
+
+    Each subclass has the same name as the corresponding Nacos message type.
+    """
 
     request_id: str | None = None
 
@@ -73,7 +85,7 @@ class ConnectionSetupRequest(Message, frozen=True):
 
 
 class Acknowledgement(Message, frozen=True):
-    """A client's response to any kind of push."""
+    """A client's acknowledgement of a message that the server pushed."""
 
     result_code: int = 200
 
@@ -254,7 +266,7 @@ def payload_of(type_name: str, body: object) -> bytes:
 def success(request: type[Message], **fields: object) -> bytes:
     """Encode a success response.
 
-    As in Nacos, the response has no request id, because gRPC already associates it with its
+    As in Nacos, the response has no request id, because gRPC already matches each response to its
     request.
     """
     body = {"resultCode": 200, "errorCode": 0, "success": True, **fields}
@@ -274,8 +286,8 @@ def message_of(error: WaypostError) -> str:
 def failure(request: type[Message], error: WaypostError) -> bytes:
     """Encode an error response.
 
-    Use the request's own response type where possible, because an ``ErrorResponse`` makes clients
-    reconnect.
+    Where possible, the error is sent in the normal response type for the request, because the
+    generic ``ErrorResponse`` type makes clients reconnect.
     """
     code = next(_ERROR_CODES[kind] for kind in type(error).__mro__ if kind in _ERROR_CODES)
     expected = None if isinstance(error, NotSetUp) else _RESPONSES.get(request)

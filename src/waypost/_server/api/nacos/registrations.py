@@ -37,15 +37,19 @@ from waypost.errors import Invalid, UnknownInstance, UnknownService
 from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId, validate_ttl
 
 BATCH_MAX: Final = 2_000
-"""The maximum number of hosts in a batch, which must fit in a single write to the log."""
+"""The maximum number of hosts in a batch registration.
+
+The whole batch must fit in a single write to the log.
+"""
 _PACKED_DISABLED: Final = pack(WHY_DISABLED)
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
 def owner_of(rows: Iterable[Row]) -> NacosName | None:
-    """Return the Nacos name that owns a service, or None if no Nacos client has registered in it.
+    """Return the Nacos name that owns a service.
 
     The owner is the name used by the oldest instance that was registered through the Nacos API.
+    Return None if the service has no such instance.
     """
     for row in rows:
         if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
@@ -104,16 +108,17 @@ class Registrations:
         return _commands(name, host, service, before, session) if service else []
 
     async def register(self, name: NacosName, host: Host, session: SessionId, sender: str) -> None:
-        """Register a host. An ephemeral host without a session gets a lease instead.
+        """Register a host.
 
-        ``sender`` is the client's address.
+        An ephemeral host belongs to ``session``. If ``session`` is empty, the host gets a lease
+        instead. ``sender`` is the client's address.
         """
         before = self.find(name, host)
         service = self._service_of(name) if before is None else before.instance.service
         await self._put(name, host, service or name.plain, session, sender)
         owner = name if service else _owner_in(self._node.catalog.services.by_name.get(name.plain))
-        # A different Nacos name maps to the same plain service name and was registered first. Move
-        # this instance to the service with the hashed name, which is unique to its Nacos name.
+        # Another Nacos name maps to the same plain service name and registered there first. Move
+        # this instance to the service with the hashed name, which cannot collide.
         if owner not in (name, None):
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
@@ -141,7 +146,11 @@ class Registrations:
             await self._write(commands)
 
     async def deregister(self, name: NacosName, host: Host) -> None:
-        """Remove a host. As in Nacos, do nothing if it is missing or ``ephemeral`` differs."""
+        """Deregister a host.
+
+        As in Nacos, do nothing if the host is not registered or was registered with a different
+        ``ephemeral`` flag.
+        """
         record = await self.find_latest(name, host)
         if record is not None and is_ephemeral(record) == host.ephemeral:
             await self.remove(record)
@@ -155,9 +164,9 @@ class Registrations:
 
         The session may be left over from this client's previous connection, or it may belong to
         another client that is still connected. Only the other node can distinguish the two cases.
-        The instance is therefore detached from its session before it is removed. If the connection
-        is still open, that node notices the takeover and registers the instance again (see
-        ``Standby``).
+        This method therefore detaches the instance from the session before removing the instance.
+        If the other connection is still open, its node notices the change and registers the
+        instance again (see ``Standby``).
         """
         if not self._registry.is_connected(*key_of(record)):
             await self.remove(record)
@@ -171,7 +180,8 @@ class Registrations:
     ) -> None:
         """Update a host's weight, metadata and enabled flag, keeping its session or lease."""
         held = before.instance
-        # Check the permission even if nothing changes.
+        # Check the permission first, so that an unauthorized request fails even if it changes
+        # nothing.
         require(SetHealth(held.service, held.id, "passing"))
         instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
         health, why = self._node.catalog.declared(before)
@@ -208,9 +218,9 @@ class Registrations:
             await self._write(_commands(name, host, service, before, session))
             return
         if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
-            # The instance was registered over a gRPC connection that is still open. Keep it in that
-            # session instead of giving it a lease, because the gRPC client would not renew the
-            # lease.
+            # The instance was registered over a gRPC connection that is still open. Leave the
+            # instance in that connection's session. A lease would expire, because the gRPC client
+            # does not send heartbeats.
             await self.update(name, before, host, is_by_operator=False)
             return
         checks: tuple[Check, ...] | None = None
@@ -220,7 +230,8 @@ class Registrations:
             validate_ttl(suspect_ms)
             validate_ttl(ttl_ms)
         else:
-            # The TCP check determines the health of a persistent host.
+            # Ignore the health that the client reported. A TCP check determines the health of a
+            # persistent host.
             host = replace(host, healthy=True)
             ttl_ms, checks = 0, registry.checks_from(sender, [_check_of(name, host)])
         instance, (health, why) = instance_of(name, host, service), health_of(host)

@@ -22,9 +22,9 @@ from waypost.errors import Unavailable
 
 PORT_OFFSET: Final = 1_000
 _TICK_S: Final = 1.0
-"""The interval between checks for timeouts and unacknowledged pushes.
+"""The interval between checks for idle connections and unacknowledged pushes.
 
-All of these timeouts are several seconds long, so checking once per second is precise enough.
+The timeouts involved are several seconds long, so checking once per second is precise enough.
 """
 
 log = logging.getLogger("waypost.api.nacos")
@@ -122,7 +122,10 @@ class NacosServer:
             self.run(self._tick())
 
     def run(self, work: Coroutine[None, None, None]) -> None:
-        """Start a task that may outlive its connection and is canceled when the server stops."""
+        """Run a coroutine in a background task.
+
+        The task keeps running if the client disconnects, and is canceled when the server stops.
+        """
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -1,4 +1,4 @@
-"""Register an instance again after the connection that took it over has removed it.
+"""Restore an instance when another connection replaces it and later deregisters it.
 
 Several connections can register the same address, for example workers that share a port, or the old
 and the new process during a restart. Nacos stores a separate instance for each connection. Waypost
@@ -22,10 +22,10 @@ from waypost.model import InstanceId, Record, ServiceName
 
 
 class Standby:
-    """The instances of one connection that another connection has taken over.
+    """Tracks the instances that a connection registered and another connection has replaced.
 
-    This class watches the services of those instances. It calls ``on_change`` when an instance may
-    need to be registered again, and the caller then gets the commands from ``take_due``.
+    This class watches the services of those instances and calls ``on_change`` when an instance may
+    need to be registered again. The caller then gets the registration commands from ``take_due``.
     """
 
     is_slow = False
@@ -43,7 +43,7 @@ class Standby:
             self._changed()
 
     def forget(self, instance_id: InstanceId) -> bool:
-        """Remove an instance from standby. Return True if it was on standby."""
+        """Stop tracking an instance. Return True if the instance was being tracked."""
         return self._records.pop(instance_id, None) is not None
 
     def forget_service(self, name: NacosName, but: set[InstanceId]) -> None:
@@ -56,7 +56,7 @@ class Standby:
         self._update_watches()
 
     def take_due(self) -> list[Register]:
-        """Return the commands that re-register the instances that no longer have an owner."""
+        """Return registration commands for the tracked instances that have lost their owner."""
         self._has_called = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
@@ -69,7 +69,8 @@ class Standby:
                 self.forget(instance_id)
             elif own.health == "draining" != held.health and own.why != WHY_DISABLED:
                 # The instance is no longer draining in the catalog. Update the saved record, so
-                # that registering it again does not restore the drain.
+                # that a later re-registration does not put the instance back into the draining
+                # state.
                 self._records[instance_id] = replace(own, health="passing", why="")
         self._update_watches()
         return due

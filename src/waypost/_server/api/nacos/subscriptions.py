@@ -24,7 +24,10 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded
 
 REPEAT_NS: Final = 3_000_000_000
-"""The time before an unacknowledged push is resent, equal to Nacos's default request timeout."""
+"""The time after which an unacknowledged push is resent.
+
+The default request timeout in Nacos has the same value.
+"""
 _GATHER_S: Final = 0.01
 """The pause between batches of push messages.
 
@@ -80,12 +83,12 @@ class PushSubscription(ABC):
         """Return the id and payload of the next push."""
 
     def confirm(self) -> None:
-        """Record that the client has the data that ``next_push`` last returned."""
+        """Record that the client has received the most recent push."""
         return
 
 
 class ServiceSubscription(PushSubscription):
-    """A subscription that watches the Waypost services behind one Nacos name."""
+    """A subscription to the Waypost services that one Nacos service name maps to."""
 
     is_slow = False
 
@@ -130,7 +133,10 @@ class ServiceSubscription(PushSubscription):
 
 
 class ConfigSubscription(PushSubscription):
-    """A subscription that only reports that a configuration changed. The client then fetches it."""
+    """A subscription to a configuration.
+
+    A push only notifies the client of a change. The client then fetches the new content.
+    """
 
     def __init__(
         self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
@@ -190,7 +196,8 @@ class Subscriber:
             return
         subscription.is_due = False
         push_id, payload = subscription.next_push()
-        if push_id == subscription.push_id:  # Nothing visible to the client has changed.
+        # The client already has this data, so confirm the update without sending a push.
+        if push_id == subscription.push_id:
             subscription.confirm()
             return
         subscription.push_id, subscription.pushed_ns = push_id, self.pusher.clock()

@@ -1,8 +1,8 @@
 """Apply one connection's registrations and deregistrations in the order they arrive.
 
 Most registrations are submitted to the log immediately, which preserves their order. Any other
-write reads the catalog first. It must therefore wait until earlier writes are applied, and later
-writes must wait for it.
+write has to read the catalog first. Such a write is queued until all earlier writes have been
+applied, and later writes are queued behind it.
 """
 
 import asyncio
@@ -18,7 +18,8 @@ class WriteQueue:
         self.waiting: list[Callable[[], Awaitable[None]]] = []
         """The queued writes. The first entry is the write that is currently running.
 
-        This is a list because an empty deque would cost 600 bytes per connection.
+        A list is used instead of a deque, because an empty deque would take 600 bytes per
+        connection.
         """
         self.offers = 0
         """The number of writes that were submitted to the log and have not completed."""

@@ -7,10 +7,10 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid
 
 CHUNK_BYTES: Final = 1 << 18
-"""The target size of one response.
+"""The target size of each backup chunk.
 
-It is large enough to keep the number of round trips low, and small enough not to delay the other
-responses on the connection.
+Smaller chunks would need more round trips, and larger chunks would delay other responses on the
+connection.
 """
 
 
@@ -27,9 +27,10 @@ class Backup:
         self._chunks: Iterator[bytes] | None = None
 
     async def read(self, what: str) -> bytes:
-        """Return the next chunk of the backup, or empty bytes at the end.
+        """Return the next chunk of the backup, or empty bytes when the backup is complete.
 
-        ``what`` is a consistency level to start a new backup, or "" to continue the current backup.
+        To start a new backup, pass a consistency level as ``what``. To continue the current backup,
+        pass an empty string.
         """
         if what in ("default", "linearizable"):
             self.end()
@@ -38,7 +39,7 @@ class Backup:
             _, chunks = await self._registry.backup(
                 "linearizable" if is_linearizable else "default"
             )
-            self.end()  # Another backup may have started during the await.
+            self.end()  # Discard any other backup that was started during the await.
             self._chunks = chunks
             self._registry.backups.open += 1
         elif what:

@@ -39,9 +39,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("waypost.api.native")
 
 SILENT_MS: Final = 2_000
-"""The idle time after which a client is pinged.
+"""The idle time after which the server pings a client.
 
-It is well below ``wire.DEADLINE_MS``, so the client has time to respond.
+The value is well below ``wire.DEADLINE_MS``, so that the client has time to respond before the
+connection is closed.
 """
 LINGER_S: Final = 1.0
 """How long a closing connection stays open so that the client can read the final error.
@@ -51,12 +52,14 @@ One second is longer than a typical network round trip.
 WRITES_UNDER_WAY_MAX: Final = 1_024
 """The number of in-flight writes above which the connection stops reading.
 
-It allows deep pipelining while bounding the memory per client.
+The limit bounds the memory that one client can use, and is high enough for clients that pipeline
+many writes.
 """
 _RECORD_BYTES: Final = 16 << 10
-"""The maximum payload of one TLS record.
+"""The maximum payload size of one TLS record.
 
-Outgoing frames are flushed at this size, because larger writes are no more efficient.
+Buffered frames are flushed when they reach this size, because a larger write would not be more
+efficient.
 """
 
 
@@ -105,9 +108,9 @@ class NativeConnection(asyncio.Protocol):
         self._outbox = bytearray()
         self.is_tls = False
         self._is_pipelining = False
-        """True if the last chunk received contained several requests.
+        """True if the most recently received chunk contained several requests.
 
-        Responses are then sent in batches as well.
+        In that case, responses are buffered and sent together.
         """
         self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
@@ -216,7 +219,10 @@ class NativeConnection(asyncio.Protocol):
         return bool(frames) and (self._hand_over_peer(frames) or self._reject_if_full())
 
     def _hand_over_peer(self, frames: list[Frame]) -> bool:
-        """Handle the first frame and return True if it comes from another cluster node."""
+        """Pass the connection to the peer protocol if the first frame is from another cluster node.
+
+        Return True if the frame was handled here.
+        """
         peers, transport = self._node.peers, self.transport
         if peers is None or transport is None:
             return False
@@ -240,9 +246,9 @@ class NativeConnection(asyncio.Protocol):
     def _reject_if_full(self) -> bool:
         """Close the connection and return True if the node is running out of file descriptors.
 
-        Connections from other cluster nodes must always be accepted, and they can be recognized
-        only by their first frame. This check therefore runs after the first frame has arrived, or
-        after the connection has been idle for a while.
+        Connections from other cluster nodes must always be accepted, and only the first frame shows
+        whether a connection is from such a node. This check therefore runs after the first frame
+        has arrived, or after the connection has been idle for a while.
         """
         if not self._is_open or self._node.files.admit("native"):
             return False
@@ -279,13 +285,13 @@ class NativeConnection(asyncio.Protocol):
         self._take(frames)
 
     def write_began(self) -> None:
-        """Count a new in-flight write, and pause reading if there are too many."""
+        """Increment the number of in-flight writes, and pause reading if there are too many."""
         self._writes_in_flight += 1
         if self._writes_in_flight > WRITES_UNDER_WAY_MAX:
             self._update_reading()
 
     def write_ended(self) -> None:
-        """Count a finished write, and resume reading if possible."""
+        """Decrement the number of in-flight writes, and resume reading if possible."""
         self._writes_in_flight -= 1
         assert self._writes_in_flight >= 0, "A write must complete only once."
         if not self._is_reading:
@@ -300,7 +306,7 @@ class NativeConnection(asyncio.Protocol):
             self.send(wire.PING, ping_id)
 
     def check_idle(self) -> None:
-        """Ping the client if it is idle, and abort the connection if it appears to be half-open.
+        """Ping an idle client, and abort the connection if the client has stopped responding.
 
         A connection with a session stays open until the session's lease expires.
         """
@@ -308,8 +314,8 @@ class NativeConnection(asyncio.Protocol):
             if self._reject_if_full():
                 return
             try:
-                # Another cluster node would have sent its first frame by now, so count this
-                # connection as a client.
+                # A cluster node would have sent its first frame by now, so count this connection as
+                # an unauthenticated client.
                 self.client_info.count_as_unauthenticated()
             except Overloaded as error:
                 self.hang_up(error)
@@ -325,10 +331,10 @@ class NativeConnection(asyncio.Protocol):
             self.ping()
 
     def _extend_idle_deadline(self) -> None:
-        """Reset the idle timer while this node has paused reading from the client.
+        """Reset the idle timer if this node has paused reading from the client.
 
-        If reading was paused because the client is slow to read responses, the timer is reset only
-        if the write buffer has shrunk since the last check.
+        If reading was paused because the client reads its responses too slowly, only reset the
+        timer if the write buffer has shrunk since the last check.
         """
         if self._is_reading or self.transport is None:
             return
@@ -347,7 +353,8 @@ class NativeConnection(asyncio.Protocol):
 
     def superseded(self, record: Record, by: int) -> None:
         """Notify the client that another session has replaced one of its instances."""
-        # If the incarnation is unchanged, the same provider registered again and nothing was lost.
+        # Skip the notification if the incarnation is unchanged. In that case, the same provider has
+        # registered the instance again.
         if by != record.instance.incarnation:
             holding = wire.Holding(record.instance.service, record.instance.id, by)
             self.send(wire.SUPERSEDED, 0, wire.encode(holding))
@@ -407,7 +414,8 @@ class NativeConnection(asyncio.Protocol):
         try:
             transport.write_eof()
         except (OSError, NotImplementedError):
-            # The connection is already broken, or it uses TLS, which does not support half-close.
+            # Close the transport completely. Half-close failed because the connection is broken or
+            # uses TLS.
             transport.close()
         asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 

@@ -85,10 +85,10 @@ TASKS_MAX: Final = 256
 Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
 """
 _LISTED_AT_ONCE: Final = 2_000
-"""The largest number of instances for which the service list is built synchronously.
+"""The largest instance count for which the service list is built synchronously.
 
-For a larger catalog, the list is built in a task that yields to the event loop, so that other
-requests are not delayed.
+If the catalog has more instances, the list is built in a task that periodically yields to the event
+loop, so that other requests are not delayed.
 """
 _ADMIN_ACTIONS: Final = {
     wire.CLUSTER: "view or change cluster members",
@@ -97,16 +97,17 @@ _ADMIN_ACTIONS: Final = {
     wire.AUDIT: "read the audit log",
     wire.SIGHTINGS: "read the access log",
 }
-"""The verb phrase that a permission error uses for each request that requires an admin."""
+"""A description of each admin-only request, for use in "permission denied" messages."""
 _PER_SERVICE_REQUESTS: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
-"""The request kinds whose permission check depends on the service, and therefore runs after the
-body has been decoded.
+"""The request kinds whose permission check depends on the service name.
+
+The name is in the request body, so these requests are checked after the body has been decoded.
 """
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 class RequestHandler:
-    """The request state of one client: its session, watches and slow requests in progress."""
+    """Handles the requests of one client, and tracks its session, watches and running tasks."""
 
     __slots__ = (
         "_across",
@@ -133,9 +134,9 @@ class RequestHandler:
         self._node = node
         self._registry = registry
         self._reads: ReadView
-        """The local site's data, filtered by the client's permissions.
+        """A view of the local site's data, filtered by the client's permissions.
 
-        It is set during the handshake, before any read is served.
+        The view is created during the handshake, before any read is served.
         """
         self._across: ReadView
         """The data of all sites, filtered by the client's permissions."""
@@ -212,7 +213,7 @@ class RequestHandler:
             self._node.sessions.disconnected(self._connection, self.session, self._node.clock())
 
     def reconsider(self) -> None:
-        """Recheck the client's permissions, and close the connection if they are insufficient."""
+        """Recheck the client's permissions, and close the connection if access has been revoked."""
         principal = self._principal
         if not self.is_handshake_done:
             return
@@ -284,7 +285,7 @@ class RequestHandler:
     def _prepare(self, commands: list[ClientCommand]) -> bool:
         """Validate the commands and convert them in place to the form stored in the log.
 
-        Return False if all commands are deregistrations, and True otherwise.
+        Return True if at least one command is not a deregistration.
         """
         if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
             raise Invalid(
@@ -335,7 +336,10 @@ class RequestHandler:
         return Register(instance, session, command.health, command.why)
 
     def _check_command(self, command: CheckCommand) -> CheckCommand:
-        """Normalize a check command's service name, and record the client's address in it."""
+        """Return a check command with its service name normalized.
+
+        If the command adds a check, also record the client's address in the check.
+        """
         if isinstance(command, PutCheck):
             (check,) = self._registry.checks_from(
                 self._client_address, (command.check,), self._principal
@@ -461,8 +465,8 @@ class RequestHandler:
             )
         try:
             self._principal = self._connection.client_info.identify(hello.token)
-        # Convert Denied to Unauthenticated. Clients respond to Unauthenticated by keeping their
-        # cache and waiting for a new token.
+        # Raise Unauthenticated instead of Denied, so that the client keeps its cache and waits for
+        # a new token.
         except Denied as error:
             raise Unauthenticated(error.message) from None
         self._update_views()
@@ -489,7 +493,10 @@ class RequestHandler:
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 
     def _invited(self, frame_id: int, invited: peer_frames.Invited) -> None:
-        """Handle a request to join the cluster. The response contains the cluster secret."""
+        """Handle a request from an invited node to join the cluster.
+
+        The response contains the cluster secret, so the request must arrive over TLS.
+        """
         peers, address = self._node.peers, self._client_address
         if peers is None or not self._connection.is_tls or self._tasks:
             raise ProtocolViolation(
@@ -514,8 +521,8 @@ class RequestHandler:
     def _certificate(self, body: bytes) -> bytes:
         """Return the registry's CA certificate, or issue a client certificate.
 
-        A client certificate is issued if ``body`` contains a signing request. It grants the same
-        access as the token that this connection uses.
+        A client certificate is issued if ``body`` contains a signing request. The certificate
+        grants the same access as the token that this connection uses.
         """
         if not body:
             return self._node.certificate
@@ -533,8 +540,8 @@ class RequestHandler:
     async def _audit(self, kind: int, ago_ms: int) -> bytes:
         """Return the next chunk of the audit log or the access log.
 
-        If ``ago_ms`` is not negative, start over with the entries of the last ``ago_ms``
-        milliseconds.
+        If ``ago_ms`` is zero or positive, start a new read that covers the last ``ago_ms``
+        milliseconds. If it is negative, continue the current read.
         """
         if ago_ms >= 0:
             audit = self._registry.identities.audit
@@ -597,7 +604,8 @@ class RequestHandler:
             node.own_session(
                 attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, connection
             )
-            if connection.transport is None:  # The client disconnected while attaching.
+            # The client disconnected during the request, so start the session's grace period.
+            if connection.transport is None:
                 node.sessions.disconnected(connection, attach.session, node.clock())
         holds = self._registry.holdings(attach.session)
         connection.send(
@@ -657,7 +665,8 @@ class RequestHandler:
         if request.consistency == "default" and not is_behind:
             self._connection.send(wire.RESOLVED, frame_id, reads.resolve_encoded(request))
         else:
-            reads.catalog.service(service)  # Raises Denied early if the client lacks access.
+            # This lookup raises Denied if the client lacks access, before a task is started.
+            reads.catalog.service(service)
             self._respond_later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
 
     def _list(self, frame_id: int, min_revision: int) -> None:
@@ -719,7 +728,9 @@ class RequestHandler:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)
-            if kind == wire.ALLOWED:  # A secret rotation may invalidate this client's token.
+            # The request may have rotated the secret and invalidated this client's token, so
+            # recheck the client's access.
+            if kind == wire.ALLOWED:
                 self.reconsider()
 
         task = asyncio.get_running_loop().create_task(run())
@@ -749,7 +760,7 @@ class Attaching:
     """The callback object that receives the result of an ``Attach`` command.
 
     ``RequestHandler`` cannot receive this result directly. A client may use the same frame id for
-    two requests, so the id alone does not distinguish the result from that of an ordinary write.
+    two requests, so the handler could confuse the result with the result of an ordinary write.
     """
 
     __slots__ = ("_attach", "_handler")
@@ -782,12 +793,15 @@ class Detaching:
         self._handler.completed(request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Report that the DETACH request failed or may have failed. The session stays attached."""
+        """Report that the DETACH request failed or that its outcome is unknown.
+
+        The session stays attached to the connection.
+        """
         self._handler.failed(request_id, error)
 
 
 def checked_of(reads: ReadView, service: str) -> wire.Checked:
-    """Return the checks of a service's instances and of their nodes, most severe first."""
+    """Return the health checks of a service's instances and their nodes, worst status first."""
     records, checks = reads.catalog.service(service) or {}, reads.catalog.checks
     states = [state for key in sorted(records) for state in checks.own((service, key))]
     nodes = sorted({record.instance.node for record in records.values()} - {""})

@@ -22,8 +22,8 @@ from waypost._server.transport.port import NativePort
 _IDLE_CHECK_S: Final = 1.0
 """The interval between checks for idle connections.
 
-It is much shorter than ``wire.DEADLINE_MS``, so a dead connection is closed soon after its
-deadline.
+The interval is much shorter than ``wire.DEADLINE_MS``, so a dead connection is closed soon after
+its deadline.
 """
 _GOING_S: Final = 0.2
 """How long shutdown waits for clients to finish their requests if no other node is reachable.
@@ -31,22 +31,24 @@ _GOING_S: Final = 0.2
 The wait is short because the clients have no other node to move to.
 """
 _FLUSHING_S: Final = 0.2
-"""How long shutdown waits for connections to flush their buffers.
+"""The maximum time that shutdown waits for connections to flush their buffers.
 
-It is short so that a client that is not reading cannot delay shutdown.
+The timeout is short, so that a client that has stopped reading cannot delay the shutdown.
 """
 LEAVING_MAX: Final = 64
-"""The number of clients that are asked to move at a time, so that the other nodes are not flooded
-with reconnects.
+"""The maximum number of clients that are asked to move to another node at the same time.
+
+The limit prevents a flood of reconnections to the other nodes.
 """
 _LEAVING_S_MAX: Final = 10.0
-"""The maximum time to wait for clients to move, well within Kubernetes' default termination grace
-period of 30 s.
+"""The maximum time that shutdown waits for clients to move to other nodes.
+
+The value is well below the default termination grace period in Kubernetes, which is 30 s.
 """
 _SENT_HISTORY_MAX: Final = 10
-"""The number of rebalancing rounds to wait for a client that was asked to move to another node.
+"""The number of rebalancing rounds to wait for a client to move to another node.
 
-After that, the server assumes that the client will not move, and may ask a different client.
+If the client is still connected after these rounds, the server may ask a different client to move.
 """
 _STEP_S: Final = 0.25
 """How long shutdown waits for a client to disconnect before it asks more clients to move.
@@ -54,10 +56,10 @@ _STEP_S: Final = 0.25
 The timeout prevents unresponsive clients from delaying the others.
 """
 _IDLE_STEPS_MAX: Final = 8
-"""The number of consecutive ``_STEP_S`` intervals without a disconnect (2 s in total) after which
-shutdown stops waiting.
+"""The number of consecutive ``_STEP_S`` intervals that shutdown waits without progress.
 
-Clients that have not moved by then are unlikely to move at all.
+If no client disconnects during this time (2 s in total), the remaining clients are unlikely to move
+to another node, so shutdown continues without them.
 """
 
 
@@ -102,7 +104,7 @@ class NativeServer:
         return address
 
     def _reconsider_all(self) -> None:
-        """Recheck the permissions of every connection after an access change."""
+        """Recheck every client's permissions after a change to the access rules."""
         for connection in self.connections:
             connection.handler.reconsider()
 
@@ -128,8 +130,9 @@ class NativeServer:
     def spread_clients(self, places: list[str]) -> None:
         """Rebalance connections by asking one client to move to each of the given addresses.
 
-        A move can be slow on a busy machine. To avoid moving too many clients, subtract the clients
-        that were asked recently and are still connected.
+        A client on a busy machine can take a while to move. To avoid moving too many clients, the
+        number of new requests is reduced by the number of clients that were asked recently and are
+        still connected.
         """
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
         staying = [each for each in self._connections if not each.is_going_away]
@@ -158,7 +161,8 @@ class NativeServer:
         await self._until_left(_FLUSHING_S)
         self._has_stopped = True
         for connection in self.connections:
-            connection.abort()  # The client did not read its remaining data in time.
+            # Abort the connection, because the client did not read its remaining data in time.
+            connection.abort()
         if self._native_port is not None:
             await self._native_port.closed()
 
@@ -179,7 +183,7 @@ class NativeServer:
         self._send_going(len(self._to_notify))
 
     def _send_going(self, count: int) -> None:
-        """Send a GOING frame, which asks a client to move, to up to ``count`` more clients."""
+        """Send a GOING frame to up to ``count`` more clients, asking them to switch nodes."""
         while count > 0 and self._to_notify:
             connection = self._to_notify.pop()
             if connection in self._connections:
@@ -194,7 +198,8 @@ class NativeServer:
     def entered(self, connection: NativeConnection) -> None:
         self._connections.add(connection)
         self._all_left.clear()
-        if self._has_stopped:  # The connection was accepted just before the port closed.
+        # This connection was accepted just before the port closed, so shutdown has missed it.
+        if self._has_stopped:
             connection.abort()
 
     def left(self, connection: NativeConnection) -> None:

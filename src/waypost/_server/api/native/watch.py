@@ -37,13 +37,13 @@ class NativeWatch:
         self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
-        """The snapshot being sent, as its revision, remaining row count and row iterator."""
+        """The snapshot that is being sent, as (revision, remaining row count, row iterator)."""
         self.watcher: Watcher
         self.consumer: Consumer | None = None
         self.grants: Grants | None = None
-        """The client's grants when the watch started.
+        """The client's grants at the time when the watch started.
 
-        Set only if the watch omits services that the client may not access.
+        This is None unless the watch covers all services and is filtered by those grants.
         """
 
     @property
@@ -70,7 +70,10 @@ class NativeWatch:
             self._connection.handler.catch_up_soon()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        """Send a batch of changes, encoding it only once for all connections."""
+        """Send a batch of changes to the client.
+
+        The encoded batch is cached and shared by all connections.
+        """
         body = batch.encoded.get("native")
         if body is None:
             body = wire.encode((batch.revision, list(map(wire.without_empty_end, batch.changes))))
@@ -103,7 +106,10 @@ class NativeWatches:
         return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
 
     def reconsider(self, principal: Principal, reads: ReadView) -> None:
-        """Raise ``Denied`` or ``Unavailable`` if an access change affects any open watch."""
+        """Recheck the open watches after the client's permissions may have changed.
+
+        Raise ``Denied`` or ``Unavailable`` if any watch is affected.
+        """
         if self._open and reads.site_names and self._was_limited != principal.is_limited:
             raise Unavailable(
                 "The registry's authentication mode has changed. Reconnect to continue watching."
@@ -151,9 +157,9 @@ class NativeWatches:
             holds_other_sites=watch.holds_other_sites,
         )
         native.watcher = native.reads.begin_watch(service, native, watch.since, options)
-        # Sending weights requires a separate permission check. A grant for 'orders' allows watching
-        # 'orders.b', which is the same service at site b. It must not also expose the load data of
-        # the unrelated service 'b/orders'.
+        # Check a separate permission before sending weights. The name 'orders.b' can mean the
+        # service 'orders' at site b or the unrelated service 'b/orders'. A grant for 'orders'
+        # allows watching that name, but must not expose the load data of 'b/orders'.
         if watch.weights and (
             limited is None or may_request(limited.identity, wire.WATCH, service)
         ):

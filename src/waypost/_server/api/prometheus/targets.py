@@ -18,7 +18,10 @@ from waypost._protocol.host_port import join_host_port
 from waypost.model import Instance, Record
 
 METRICS_PORT: Final = "metrics"
-"""The named port to scrape. An instance without this port is scraped on its main port."""
+"""The name of the port that Prometheus should scrape.
+
+If an instance has no port with this name, its main port is used.
+"""
 
 _NOT_IN_LABELS = re.compile(r"[^a-zA-Z0-9_]")
 
@@ -46,7 +49,8 @@ def group_of(record: Record) -> Group:
     if record.site:
         labels["__meta_waypost_site"] = record.site
     if instance.tags:
-        # The surrounding commas let a relabeling rule match ",a," at any position.
+        # Add leading and trailing commas, so that a relabeling rule can match any tag with the
+        # pattern ",tag,".
         labels["__meta_waypost_tags"] = f",{','.join(instance.tags)},"
     for tag in instance.tags:
         labels.setdefault(f"__meta_waypost_tag_{_in_label(tag)}", "true")

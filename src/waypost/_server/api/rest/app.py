@@ -42,10 +42,12 @@ from waypost.model import PLAIN_QUERY
 _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
 _SERVICE: Final = "[^/]++(?:/[^/]++)?"
-"""Matches a service name with an optional ``namespace/`` prefix."""
+"""The route pattern for a service name, which may have a ``namespace/`` prefix."""
 _SPARE: Final = 64
-"""The number of cache entries allowed beyond the number of services, so that removing a few
-services does not clear the whole cache.
+"""The number of extra cache entries, in addition to one entry per service.
+
+The cache is cleared when it is full. Without extra entries, removing a few services would clear the
+whole cache.
 """
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
@@ -76,10 +78,10 @@ class RestApi(HttpApi[Operation]):
         """The encoded OpenAPI document."""
 
     def filtered_for(self, reads: ReadView) -> "RestApi":
-        """Return a copy of the API that reads through ``reads``.
+        """Return a copy of the API that only exposes the data visible through ``reads``.
 
-        The copy can safely share the response cache. Each entry covers a single service and
-        contains no health check data, so it is the same for every client that may access the
+        The copy can safely share the response cache. Each cache entry covers a single service and
+        contains no health check data, so the entry is identical for all clients that may access the
         service.
         """
         seen = copy.copy(self)

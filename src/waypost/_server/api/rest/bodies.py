@@ -78,12 +78,16 @@ BATCH_ITEMS_MAX: Final = 1000
 A batch is validated and proposed without yielding to the event loop, so its size must be bounded.
 """
 DRAIN_S_DEFAULT: Final = 10.0
-"""How long a drain waits for watchers by default.
+"""The default time that a drain waits for watchers to acknowledge the change.
 
-It leaves most of Kubernetes' default 30 s termination grace period for the shutdown itself.
+Kubernetes gives a pod 30 s to terminate by default, so this value leaves most of that time for the
+shutdown itself.
 """
 DRAIN_S_MAX: Final = 300.0
-"""The maximum drain deadline, which bounds how long one request can stay open."""
+"""The longest drain deadline that a client may request.
+
+The request stays open during the drain, so the deadline needs an upper bound.
+"""
 _PRINTABLE: Final = r"[^\x00-\x1f\x7f-\xa0]"
 _CONTROLS: Final = r"\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd"
 SERVICE_SCHEMA: Final[Mapping[str, Any]] = {
@@ -354,7 +358,10 @@ def check_view(state: CheckState) -> CheckView:
 
 
 def _ms(seconds: float) -> int:
-    """Convert seconds to milliseconds, without rounding an invalid value to a valid one."""
+    """Convert seconds to milliseconds.
+
+    The result is rounded so that an out-of-range value stays out of range and fails validation.
+    """
     exact = round(min(max(seconds, -1.0), 1e12) * 1000, 6)
     whole = math.floor(exact) if exact < 1e6 else math.ceil(exact)
     return whole or (-1 if seconds else 0)
@@ -585,9 +592,11 @@ class Done(msgspec.Struct, frozen=True, gc=False):
 
 
 class DrainReport(msgspec.Struct, frozen=True, gc=False):
-    """The result of a drain. If ``unseen`` is 0, no watcher picks the instance anymore.
+    """The result of a drain.
 
-    Clients that poll or cache, such as Consul and Eureka clients, are not counted.
+    ``unseen`` is the number of watchers that have not acknowledged the drain. If it is 0, no
+    watcher sends new requests to the instance. Clients that poll or cache, such as Consul and
+    Eureka clients, are not counted.
     """
 
     revision: Revision
@@ -709,12 +718,15 @@ def _field_error(message: str, body: bytes, kind: type[msgspec.Struct]) -> Inval
 
 
 def _types_at(path: str, body: bytes, kind: type[msgspec.Struct]) -> list[inspect.Type]:
-    """Return the types allowed at a JSON path, narrowing tagged unions by the body's tag."""
+    """Return the types that are allowed at a JSON path.
+
+    For a tagged union, return only the member whose tag matches the tag in ``body``.
+    """
     value: Any = msgspec.json.decode(body)
     types = [inspect.type_info(kind)]
     for index, name in _PLACES.findall(path):
         types = [inner for each in types for inner in _nested_types(each, name)]
-        # The lookup can fail if the body has duplicate keys.
+        # Ignore lookup errors, which can occur if the body has duplicate keys.
         with suppress(LookupError, TypeError):
             value = value[int(index) if index else name]
         types = [each for each in types if _matches_tag(each, value)] or types

@@ -66,4 +66,8 @@ class Call:
 
 
 Handler = Callable[[Call, Any], Awaitable[AsgiResponse]]
-"""A function that takes the call and the decoded body, or None if the operation has no body."""
+"""A REST request handler.
+
+Its arguments are the ``Call`` and the decoded body. The body is None for operations that take no
+body.
+"""

@@ -29,10 +29,12 @@ from waypost.model import WEIGHT_MAX, Query, Revision, validate_service
 LISTED_MAX: Final = 200
 """The maximum number of keys or audit entries per response.
 
-The console shows them on a single page.
+The web console displays the whole response on one page, without pagination.
 """
 VALUE_BYTES_SHOWN: Final = 16_384
-"""The largest value that a key listing includes. It limits a full listing to about 3 MiB of values.
+"""The maximum size of a value that is included in a key listing.
+
+With this limit, a full listing contains at most about 3 MiB of values.
 """
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 _HEADERS: Final = {
@@ -70,7 +72,7 @@ class KeyView(msgspec.Struct, frozen=True):
 
     key: str
     value: str | None
-    """The value, or None if it is too long or is not valid UTF-8."""
+    """The key's value, or None if the value is too long or is not valid UTF-8."""
     bytes: int
     revision: Revision
     locked_by: str

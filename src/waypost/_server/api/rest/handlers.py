@@ -52,9 +52,10 @@ from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, Waypos
 from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service
 
 DIAL_BACK_S: Final = 0.25
-"""How long a registration waits for the reachability test of its address.
+"""The maximum time that a registration waits for the reachability test of its address.
 
-The test only produces a warning, so it must not delay the response noticeably.
+A failed test only adds a warning to the response, so the test should not delay the registration for
+long.
 """
 
 _encode = msgspec.json.Encoder().encode
@@ -105,7 +106,7 @@ async def drain(call: Call, body: DrainOrder) -> Response:
 
 
 async def undrain(call: Call, body: None) -> Response:  # noqa: ARG001
-    """Return a drained instance to service."""
+    """End the drain of an instance, so that it receives traffic again."""
     return json_response(
         Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
     )
@@ -177,9 +178,9 @@ def _is_known(call: Call) -> bool:
 
 
 async def _dial_back(call: Call) -> tuple[str, ...]:
-    """Test the registered address and return a warning if it is unreachable.
+    """Test whether the registered address is reachable, and return a warning if it is not.
 
-    The test takes at most ``DIAL_BACK_S`` and never fails the registration.
+    The test takes at most ``DIAL_BACK_S`` seconds and never causes the registration to fail.
     """
     try:
         async with asyncio.timeout(DIAL_BACK_S):
@@ -188,7 +189,8 @@ async def _dial_back(call: Call) -> tuple[str, ...]:
         return (f"The advertised address did not respond within {DIAL_BACK_S * 1000:g} ms.",)
     except NotDialled:
         return ()
-    except WaypostError as error:  # The instance was removed in the meantime.
+    # The instance may have been removed during the test. Report the error as a warning.
+    except WaypostError as error:
         return (error.message,)
     return () if verified.reachable else (verified.why,)
 
@@ -273,7 +275,11 @@ def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
 
 
 async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
-    """Stream a snapshot or the changes that the client has missed, followed by all new changes."""
+    """Stream changes to the client as server-sent events.
+
+    The stream starts with a snapshot or, if the client is resuming, with the changes that the
+    client has missed.
+    """
     services = frozenset(map(validate_service, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
@@ -358,7 +364,7 @@ def json_response(response: msgspec.Struct, status: int = 200) -> Response:
 
 
 def status_response(value: msgspec.Struct) -> Response:
-    """Return a node status, or a value that contains one, as JSON."""
+    """Return a JSON response for a struct that is or contains a node status."""
     return Response(status_json_view(_encode(value)), media_type="application/json")
 
 

@@ -16,7 +16,9 @@ from waypost._server.registry.metrics import Metric
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-"""The latency histogram's bucket bounds, ranging from cached reads to writes that wait for an
+"""The upper bounds of the latency histogram's buckets, in seconds.
+
+The smallest buckets measure cached reads, and the largest measure writes that wait for a leader
 election.
 """
 

@@ -54,7 +54,10 @@ class Operation(Route[Handler], frozen=True, kw_only=True):
 
     summary: str
     responses: Mapping[int, Any]
-    """The response for each status code, as a struct type for JSON or as a content type."""
+    """The response type for each status code.
+
+    Each value is either the struct type of a JSON body or a content type string.
+    """
     body: type[msgspec.Struct] | None = None
     is_body_optional: bool = False
     """True if a missing body is treated as a body with default values."""

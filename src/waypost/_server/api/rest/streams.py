@@ -31,26 +31,27 @@ log = logging.getLogger("waypost.api.http")
 
 STREAMS_MAX: Final = FEEDS_MAX
 BOOKMARK_S: Final = 10.0
-"""How long a stream may go without events before a bookmark is sent, if only unwatched services are
-changing.
+"""The idle time after which a bookmark event is sent on a stream.
 
-A bookmark is an event that contains only the current revision. It gives the client a recent
-revision to resume from, and prevents proxies from closing the stream as idle.
+This applies when only services that the client does not watch are changing. A bookmark contains
+only the current revision. It gives the client a recent revision to resume from, and prevents
+proxies from closing the stream as idle.
 """
 RECONNECT_MS: Final = 1000
-"""The reconnection delay that is sent to clients.
+"""The time that clients are asked to wait before reconnecting.
 
-It is shorter than the browser default of a few seconds, so watches resume soon after a restart.
+Browsers wait a few seconds by default. A shorter delay lets watches resume sooner after a node
+restarts.
 """
 _RECORDS_AT_ONCE: Final = 200
 """The number of snapshot records to encode at a time.
 
-It is small enough that encoding does not block the event loop noticeably.
+Small batches prevent a large snapshot from blocking the event loop.
 """
 _FINAL_CHUNK_TIMEOUT_S: Final = 0.2
-"""The timeout for sending the final chunk.
+"""The timeout for sending the final chunk of a stream.
 
-It is short so that a client that is not reading cannot delay shutdown.
+The timeout is short, so that a client that has stopped reading cannot delay the shutdown.
 """
 
 _encode = msgspec.json.Encoder().encode
@@ -65,7 +66,10 @@ class EventStreams:
         self._latest: tuple[list[Change], bytes] = ([], b"")
 
     def encoded(self, revision: Revision, changes: list[Change]) -> bytes:
-        """Encode changes as events, reusing the result across streams that send the same list."""
+        """Encode changes as server-sent events.
+
+        The most recent result is cached, because many streams send the same list of changes.
+        """
         if changes is not self._latest[0]:
             self._latest = (changes, b"".join(_changes(revision, changes)))
         return self._latest[1]
@@ -92,7 +96,10 @@ class EventStream:
         first: FeedItem,
         services: Collection[str],
     ) -> None:
-        """Create a stream that starts with ``first``, filtered to ``services`` if not empty."""
+        """Create a stream that sends ``first`` and then the remaining ``items``.
+
+        If ``services`` is not empty, only changes to those services are sent.
+        """
         self._streams = streams
         self._items = items
         self._first = first

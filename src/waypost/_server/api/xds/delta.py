@@ -46,9 +46,10 @@ _DeltaSubscription = Subscription[str]
 
 class DeltaStream(XdsStream[_DeltaSubscription]):
     def receive(self, request: DeltaRequest) -> Nack | None:
-        """Process a request, and return a ``Nack`` if it rejects the last response."""
+        """Process a request. If the client rejected the last response, return a ``Nack``."""
         if request.kind not in IN_ORDER:
-            return None  # xDS has no way to report an unsupported type.
+            # Ignore the request, because xDS has no way to report an unsupported resource type.
+            return None
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _DeltaSubscription(request.kind)
@@ -77,8 +78,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             subscription.wildcard = False
         subscription.drop(names)
         for name in names:
-            # If the wildcard subscription still includes the resource, the client has no way to
-            # know that. Send the resource again or report it as removed.
+            # The client cannot tell whether its wildcard subscription still includes this resource.
+            # Either send the resource again or report it as removed.
             if subscription.covers(name) and name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
                 subscription.dirty[name] = None

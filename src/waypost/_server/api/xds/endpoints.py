@@ -26,7 +26,7 @@ HEALTHY: Final = 1
 UNHEALTHY: Final = 2
 DRAINING: Final = 3
 _WEIGHTS_SUM_MAX: Final = 2**32 - 1
-"""The largest total weight that clients accept, which is the maximum of a uint32."""
+"""The maximum sum of endpoint weights. Clients require the sum to fit in a uint32."""
 _FRACTION: Final = 1000
 """The factor that converts fractional weights to integers, preserving three decimal places."""
 
@@ -64,7 +64,7 @@ def localities_of(records: Collection[Record]) -> list[Locality]:
         Locality(
             zone,
             "" if bare[zone] == weight else f"weight-{weight}",
-            # Use at least 1, because clients would ignore a locality with weight 0.
+            # Use a weight of at least 1, because clients ignore a locality with weight 0.
             sum(e.weight for e in members if e.health == HEALTHY) or 1,
             tuple(members),
             site,
@@ -102,7 +102,10 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
 
 @lru_cache(32_768)
 def numeric(host: str) -> str:
-    """Return an IP address in canonical form, or "" for a host name, which xDS cannot use."""
+    """Return the canonical form of an IP address, or "" if ``host`` is not an IP address.
+
+    xDS endpoints cannot use host names.
+    """
     try:
         return str(ipaddress.ip_address(host)) if "%" not in host else ""
     except ValueError:
@@ -110,7 +113,10 @@ def numeric(host: str) -> str:
 
 
 def _unused(record: Record) -> int:
-    """Return the xDS health status for an instance that gets no traffic, or 0 to omit it."""
+    """Return the xDS health status for an instance that must not receive traffic.
+
+    Return 0 if the instance should be left out of the response.
+    """
     if record.health == "starting":
         return 0
     if record.health == "draining" or record.instance.weight == 0:
@@ -125,7 +131,8 @@ def _weights(declared: list[float | None]) -> list[int]:
     weights = [mean if weight is None else weight for weight in declared]
     factor = 1.0 if all(float(weight).is_integer() for weight in weights) else _FRACTION
     total = sum(weights) * factor
-    room = _WEIGHTS_SUM_MAX - len(weights)  # Leave room to round each weight up.
+    # Reserve 1 per weight, because rounding may increase each weight.
+    room = _WEIGHTS_SUM_MAX - len(weights)
     if total > room:
         factor *= room / total
     return [max(1, round(weight * factor)) for weight in weights]

@@ -22,9 +22,10 @@ _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError
 
 
 def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
-    """Decode a request and return it with the client's name.
+    """Decode a discovery request, and return the request and the client's name.
 
-    The name may be empty, because clients only have to send it in the first request of a stream.
+    The name may be empty, because clients only have to send their name in the first request of a
+    stream.
     """
     message = _parsed(_discovery.DiscoveryRequest, data)
     request = SotwRequest(
@@ -38,9 +39,10 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
 
 
 def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
-    """Decode a request and return it with the client's name.
+    """Decode a discovery request, and return the request and the client's name.
 
-    The name may be empty, because clients only have to send it in the first request of a stream.
+    The name may be empty, because clients only have to send their name in the first request of a
+    stream.
     """
     message = _parsed(_discovery.DeltaDiscoveryRequest, data)
     request = DeltaRequest(

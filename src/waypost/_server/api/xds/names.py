@@ -16,7 +16,8 @@ from waypost.model import ServiceName, dotted_name, validate_service
 def service_of(name: str) -> ServiceName:
     """Return the service that a resource name refers to, or "" if the name is invalid."""
     bare, _, port = name.partition(":")
-    if (port and not port.isdecimal()) or bare == "*":  # "*" is the wildcard.
+    # "*" is the xDS wildcard, not a service name.
+    if (port and not port.isdecimal()) or bare == "*":
         return ""
     try:
         return validate_service(unquote(bare))

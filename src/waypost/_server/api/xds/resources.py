@@ -49,9 +49,10 @@ contain only the changed resources and cannot delete any.
 CONNECT_TIMEOUT_S: Final = 5
 """The timeout for connecting to an instance. It matches Envoy's default."""
 _ENDPOINT_CACHE_MAX: Final = 32_768
-"""The number of encoded endpoints to cache.
+"""The maximum number of encoded endpoints to cache.
 
-It is sized for a large catalog, so that a change to one instance does not re-encode the others.
+When one instance changes, the cache avoids re-encoding the other instances of the service. The size
+is sufficient for a large catalog.
 """
 _HTTP: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _DOWNSTREAM_PROTOCOL: Final[dict[str, Any]] = {
@@ -62,7 +63,8 @@ log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 64
 """The maximum number of cached resources per service.
 
-Clients can append any port to a service name, so the number of names is otherwise unbounded.
+A client can append any port to a service name, so one service can have a very large number of
+resource names.
 """
 _WARNED_MAX: Final = 1_000
 """The maximum number of services for which ``_warn_unreachable`` logs a warning.
@@ -154,11 +156,12 @@ def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
         eds_cluster_config={"eds_config": _BY_ADS, "service_name": name_of(service)},
         lb_policy="ROUND_ROBIN",
         connect_timeout={"seconds": CONNECT_TIMEOUT_S},
-        # Disable Envoy's panic mode, which sends traffic to unhealthy instances when few are
-        # healthy. The registry already limits mass evictions and has its own fallback.
+        # Disable Envoy's panic mode, which sends traffic to unhealthy instances when only a few
+        # instances are healthy. The registry already limits mass evictions and falls back to
+        # suspect instances when necessary.
         common_lb_config={"healthy_panic_threshold": {"value": 0}},
-        # Make Envoy connect to the instance with the same protocol (HTTP/1 or HTTP/2) that its own
-        # client used. gRPC calls need HTTP/2.
+        # Make Envoy connect to the instance with the protocol (HTTP/1 or HTTP/2) that the
+        # downstream client used. This is required for gRPC calls, which need HTTP/2.
         typed_extension_protocol_options={_HTTP: _packed(_HttpOptions(**_DOWNSTREAM_PROTOCOL))},
     )
     return _encoded(cluster)
@@ -206,15 +209,17 @@ class ResourceCache:
         """Return the resource with this name, or None if the name is not a valid service name.
 
         A service without instances still has a listener, routes and a cluster, but no endpoints.
-        Calls to it then fail immediately, instead of gRPC waiting 15 s for a listener. This also
-        avoids a problem in grpc-js 1.14, which ignores a listener that is deleted and later
-        restored unchanged.
+        Calls to such a service fail immediately, whereas gRPC would wait 15 s for a missing
+        listener. Keeping the listener also avoids a problem in grpc-js 1.14, which ignores a
+        listener that is deleted and later restored unchanged.
         """
         service = service_of(name)
         if not service:
             return None
         records = self._catalog().service(service)
-        if records is None:  # Don't cache, because clients can request any number of names.
+        # Don't cache resources for unknown services, because clients can request any number of
+        # names.
+        if records is None:
             return encode_resource(kind, name, service, ())
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, name))
@@ -231,7 +236,8 @@ class ResourceCache:
         service = service_of(name)
         catalog = self._catalog()
         is_known = name == name_of(service) and catalog.service(service) is not None
-        # A name such as 'orders.SITE' only selects one site of a service, so it is not listed.
+        # Exclude names such as 'orders.SITE'. Such a name selects one site of a service and is not
+        # a separate service.
         return is_known and service in catalog.granted_as(service)
 
     def names(self) -> list[str]:
@@ -263,10 +269,11 @@ class ResourceCache:
 
 
 class FilteredResources:
-    """The resources that one principal may see.
+    """The xDS resources that one principal may see.
 
-    A hidden service appears to have no endpoints. xDS cannot deny access to a single resource, and
-    failing the stream would break the client's calls to other services.
+    A service that the principal may not see appears to have no endpoints. An error cannot be used
+    instead, because xDS errors close the whole stream, which would break the client's calls to
+    other services.
     """
 
     def __init__(self, whole: ResourceCache, catalog: Callable[[], CatalogReader]) -> None:
@@ -274,7 +281,10 @@ class FilteredResources:
         self._catalog = catalog
 
     def find(self, kind: Kind, name: str) -> Resource | None:
-        """Return the resource with this name, without endpoints if its service is hidden."""
+        """Return the resource with this name.
+
+        If the principal may not see the service, the resource has no endpoints.
+        """
         service = service_of(name)
         if service and not self._catalog().shows(service):
             return encode_resource(kind, name, service, ())

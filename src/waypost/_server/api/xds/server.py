@@ -38,7 +38,8 @@ from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavail
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 _OPTIONS: Final = (
-    ("grpc.so_reuseport", 0),  # Fail if the port is already in use.
+    # Disable SO_REUSEPORT, so that binding fails if the port is already in use.
+    ("grpc.so_reuseport", 0),
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -49,13 +50,13 @@ _OPTIONS: Final = (
 _FILES_SHARE: Final = 16
 """The divisor that limits xDS connections to 1/16 of the open-file limit.
 
-The gRPC library accepts these connections itself, so the node cannot count them together with its
-other connections and reserves a fixed share instead.
+The gRPC library accepts xDS connections directly, so the node cannot count them. The node reserves
+a fixed share of its file descriptors for them instead.
 """
 _STOP_S: Final = 0.2
-"""The gRPC server's grace period on shutdown.
+"""The time that the gRPC server waits for open streams during shutdown.
 
-It is short because xDS streams never finish on their own, so waiting longer would not help.
+An xDS stream stays open indefinitely, so a longer wait would only delay the shutdown.
 """
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -141,13 +142,19 @@ class XdsServer:
             await self._front.close()
 
     def set_auth_mode(self, mode: AuthMode) -> None:
-        """Apply a change to the auth mode or an identity, closing the streams that it affects."""
+        """Apply a change to the authentication mode or to an identity.
+
+        Streams whose permissions have changed are closed.
+        """
         self.mode = mode
         self.streams.wake_all()
 
     @contextlib.contextmanager
     def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Principal | None]:
-        """Authenticate a stream, yield its principal, and count it toward the stream limit."""
+        """Authenticate a stream and yield its principal.
+
+        The stream counts toward the principal's stream limit until the context exits.
+        """
         sent = context.invocation_metadata() or ()
         metadata = {name: value for name, value in sent if isinstance(value, str)}
         with contextlib.ExitStack() as at_end:
@@ -194,8 +201,9 @@ class XdsServer:
     async def make_fresh(self, version: str) -> None:
         """Wait until this node has reached the version that the client last received."""
         cluster, _, revision = version.rpartition(".")
-        # Only wait in a multi-node cluster. A single node cannot lag behind, so if its revision is
-        # lower than the client's, it has lost its data and would never catch up.
+        # Only wait in a multi-node cluster. A single node cannot lag behind a leader. If its
+        # revision is lower than the client's revision, the node has lost its data and would never
+        # catch up.
         if cluster == self._node.cluster and revision.isdecimal() and self._node.native_addresses:
             await self._registry.unfiltered.make_fresh(Resolve("", min_revision=int(revision)))
 
@@ -261,7 +269,9 @@ class _StreamHandler:
             refusal = stream.receive(request)
         else:
             delta, client = decode_delta(data)
-            if delta.initial:  # The client's resources may be newer than this node's data.
+            # The client's cached resources may be newer than this node's data, so catch up with the
+            # leader first.
+            if delta.initial:
                 await self._server.make_certain()
             refusal = stream.receive(delta)
         self._client = self._client or client

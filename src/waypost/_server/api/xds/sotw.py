@@ -40,7 +40,7 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class _SotwSubscription(Subscription[Resource]):
-    """A subscription that tracks the resources that the client has."""
+    """A subscription that tracks which resources have been sent to the client."""
 
     __slots__ = ("has_named", "has_responded")
 
@@ -56,9 +56,10 @@ class _SotwSubscription(Subscription[Resource]):
 
 class SotwStream(XdsStream[_SotwSubscription]):
     def receive(self, request: SotwRequest) -> Nack | None:
-        """Process a request, and return a ``Nack`` if it rejects the last response."""
+        """Process a request. If the client rejected the last response, return a ``Nack``."""
         if request.kind not in IN_ORDER:
-            return None  # xDS has no way to report an unsupported type.
+            # Ignore the request, because xDS has no way to report an unsupported resource type.
+            return None
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _SotwSubscription(request.kind)
@@ -91,11 +92,14 @@ class SotwStream(XdsStream[_SotwSubscription]):
         wanted = dict.fromkeys(name for name in names if name != WILDCARD)
         dropped = [name for name in subscription.names if name not in wanted]
         subscription.drop(dropped)
-        if subscription.wildcard:  # The wildcard may still cover the dropped names.
+        # Recheck the dropped names, because the wildcard subscription may still include them.
+        if subscription.wildcard:
             subscription.dirty.update(dict.fromkeys(dropped))
         subscription.add([name for name in wanted if name not in subscription.names])
         for name in [name for name in subscription.sent if not subscription.covers(name)]:
-            del subscription.sent[name]  # The client discards unsubscribed resources by itself.
+            # No removal has to be sent, because the client discards a resource when it
+            # unsubscribes.
+            del subscription.sent[name]
 
     def _compose(self, kind: Kind) -> Response | None:
         subscription = self._subscriptions.get(kind)

@@ -19,14 +19,15 @@ _Sent = TypeVar("_Sent")
 
 WILDCARD: Final = "*"
 NAMES_MAX: Final = 50_000
-"""The maximum number of names per subscription, which bounds the memory that one client can use.
+"""The maximum number of resource names per subscription.
 
-Clients that need more can use a wildcard.
+The limit bounds the memory that one client can use. A client that needs more resources can use a
+wildcard subscription.
 """
 RESPONSE_BYTES_MAX: Final = 65_536
-"""The size above which responses are split, if the protocol allows it.
+"""The size above which a response is split, if the protocol variant allows splitting.
 
-It is far below gRPC's default message limit of 4 MB.
+The value is far below gRPC's default message size limit of 4 MB.
 """
 
 
@@ -114,8 +115,8 @@ class Subscription(Generic[_Sent]):
         """Start a wildcard subscription."""
         self.wildcard = True
         self.owes = True
-        # A wildcard subscription only receives clusters. The listeners are API listeners for gRPC
-        # clients, which request them by name.
+        # Send only clusters to a wildcard subscription. The listeners are intended for gRPC
+        # clients, which always request a listener by name.
         if self.kind == CDS:
             self.dirty.update(dict.fromkeys(source.names()))
 
@@ -126,7 +127,10 @@ class Subscription(Generic[_Sent]):
         )
 
     def touch(self, services: Collection[ServiceName]) -> bool:
-        """Mark the resources of changed services as dirty. Return True if any became dirty."""
+        """Mark the resources of the changed services as dirty.
+
+        Return True if at least one resource was newly marked.
+        """
         before = len(self.dirty)
         for service in services:
             for name in self._by_service.get(service, ()):
@@ -142,7 +146,7 @@ class Subscription(Generic[_Sent]):
             self.dirty.update(dict.fromkeys(source.names()))
 
     def find(self, source: Source, name: str) -> Resource | None:
-        """Return a resource if the client subscribes to it, directly or by wildcard."""
+        """Return the named resource, or None if the client is not subscribed to it."""
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None

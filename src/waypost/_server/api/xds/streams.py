@@ -38,14 +38,20 @@ ROUND_S: Final = 0.01
 The pause combines bursts of changes into one update without adding noticeable delay.
 """
 WOKEN_AT_ONCE: Final = 8
-"""The number of streams woken per event loop iteration.
+"""The maximum number of streams to wake per event loop iteration.
 
-It is small so that other requests wait for only a few pushes.
+Each woken stream sends an update, so a small number keeps other requests from waiting long.
 """
 _REFUSALS_MAX: Final = 256
-"""The maximum number of distinct NACKs to log, so that a client cannot flood the log."""
+"""The maximum number of distinct rejections (NACKs) to log.
+
+The limit prevents a client from flooding the log.
+"""
 _NAMES_SHOWN: Final = 5
-"""The number of resource names listed in a NACK warning, which keeps the log line short."""
+"""The maximum number of resource names to list in the warning about a rejected update.
+
+The limit keeps the log line short.
+"""
 
 
 class OpenStream(Protocol):
@@ -82,7 +88,10 @@ class XdsStreams:
     # Streams
 
     def begin(self, listener: OpenStream) -> None:
-        """Register a stream. Raise ``Unavailable`` or ``Overloaded`` if it cannot be served."""
+        """Register a stream.
+
+        Raise ``Unavailable`` or ``Overloaded`` if this node cannot serve the stream.
+        """
         self._reads.admit("watch")
         if self._reads.age_ms == AGE_UNKNOWN_MS:
             raise Unavailable(
@@ -125,7 +134,7 @@ class XdsStreams:
         )  # fmt: skip
 
     def wake_all(self) -> None:
-        """Wake every stream so that it rechecks its access."""
+        """Wake every stream, so that each one rechecks its client's permissions."""
         for each in list(self._open):
             each.wake()
 
@@ -192,7 +201,8 @@ class XdsStreams:
     def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:
         """Wake the next few streams and schedule the rest for the next event loop iteration.
 
-        When all streams have been woken, pause for as long as that took, but at least ``ROUND_S``.
+        After the last stream has been woken, pause before delivering more changes. The pause is as
+        long as it took to wake all streams, and at least ``ROUND_S``.
         """
         for _ in range(min(WOKEN_AT_ONCE, len(listeners))):
             listeners.popleft().wake()

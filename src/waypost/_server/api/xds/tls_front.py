@@ -78,8 +78,8 @@ class TlsFront:
     def verify_again(self) -> None:
         """Disconnect all clients that authenticated with a certificate.
 
-        This is called when the cluster secret is rotated, so that their certificates are verified
-        again when they reconnect.
+        This method is called when the cluster secret is rotated. The clients then reconnect, and
+        their certificates are verified again.
         """
         for peer, (client_info, certificate) in list(self.clients.items()):
             if certificate:
