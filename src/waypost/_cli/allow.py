@@ -153,7 +153,7 @@ def rotate(name: str, old: float, token_file: Path | None, server: str) -> int |
 @server_option
 @json_option
 def revoke(name: str, yes: bool, server: str) -> int | None:
-    """Revoke the identity NAME, close its connections and deregister their instances."""
+    """Revoke the identity NAME, disconnect its clients and deregister their instances."""
     return run(_revoke(server, name, confirm=not yes), f"revoke {name}", server)
 
 
@@ -276,7 +276,7 @@ async def _list(server: str) -> int:
 
 
 def connection_string_for(token: str, server: str, state: AccessState) -> str:
-    """Build a connection string with the token and the addresses that other machines can use."""
+    """Build a connection string from a token and the registry's advertised addresses."""
     addresses = state.addresses or parse_connection_string(server).addresses
     return connection_text(token, addresses, state.fingerprint)
 

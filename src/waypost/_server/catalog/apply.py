@@ -102,7 +102,7 @@ def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
         refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
         if refused is not None:
             return [refused] * len(commands)
-    if len(commands) == 1:  # Fast path for the common case.
+    if len(commands) == 1:  # Most writes have one command, so skip the loop in that case.
         command = commands[0]
         return [COMMANDS[type(command)](catalog, command)]
     return [COMMANDS[type(command)](catalog, command) for command in commands]
@@ -130,7 +130,10 @@ def _run_for(
 
 
 def run_encoded(catalog: Catalog, encoded: bytes) -> Outcome:
-    """Run one encoded command. The C extension calls this for the cases it does not handle."""
+    """Decode and run one command.
+
+    The C extension calls this function for commands that only the Python code can handle.
+    """
     command = decode_command(encoded)
     return COMMANDS[type(command)](catalog, command)
 

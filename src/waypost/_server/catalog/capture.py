@@ -14,8 +14,7 @@ C = TypeVar("C")
 class Capture(Generic[K, C]):
     """A point-in-time view of a table that can be iterated while the table changes.
 
-    Invariant: each value is unmodified since the capture began, has a saved copy, or was already
-    read.
+    Invariant: a value is never modified until the capture has either copied it or yielded it.
     """
 
     __slots__ = ("_copies", "_copy", "_keys", "_untouched")

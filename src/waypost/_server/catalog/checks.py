@@ -32,7 +32,10 @@ from waypost.errors import Invalid, UnknownCheck, UnknownInstance
 from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
 
 CHECKS_MAX: Final = 200_000
-"""The maximum number of checks in a registry. It bounds memory use and the probing workload."""
+"""The maximum number of health checks in a registry.
+
+The limit bounds both memory use and the number of probes that the nodes must run.
+"""
 WHY_CONNECTION_LOST: Final = "connection lost"
 
 
@@ -112,9 +115,9 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
 
 
 def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
-    """Build the states for an instance's new set of checks.
+    """Build the check states for an instance that is registering with the given checks.
 
-    An existing check keeps its result if its kind and target are unchanged.
+    An existing check keeps its last result if its kind and target are unchanged.
     """
     known = {state.check.id: state for state in catalog.checks.own(key)}
     now: dict[str, CheckState] = {}
@@ -235,9 +238,9 @@ def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states:
 
 
 def _update_record(catalog: Catalog, record: Record, health: Health, why: str) -> None:
-    """Rewrite a record if its effective health or reason has changed."""
-    # A suspect instance must always have a reason. Keep the existing reason if the health is
-    # unchanged, and otherwise report the lost connection.
+    """Update an instance's record if the given health or reason differs from the stored one."""
+    # A suspect instance (one whose client has disconnected) must always have a reason. Keep the
+    # existing reason if the health is unchanged. Otherwise, use "connection lost".
     if record.suspect and not why:
         why = record.why if health == record.health else WHY_CONNECTION_LOST
     if health == record.health and why == record.why:
@@ -260,7 +263,10 @@ def _changed(catalog: Catalog, name: ServiceName) -> None:
 
 
 def _declared(record: Record) -> CheckedInstance:
-    """Return the declared health of an instance that has had no checks until now."""
+    """Build the check table entry for an instance that has had no checks until now.
+
+    The record's current health becomes the instance's declared health.
+    """
     why = "" if record.why == WHY_CONNECTION_LOST else record.why
     return CheckedInstance(record.health, why, ())
 

@@ -32,14 +32,17 @@ from waypost.model import Revision
 CLIENTS_MAX: Final = 65_536
 """The maximum number of clients whose recent writes are tracked.
 
-This bounds memory use and the size of snapshots.
+The limit bounds memory use and the size of snapshots.
 """
 BULK_MAX: Final = 1 << 20
-"""The maximum total number of saved outcomes of multi-command writes, which bounds their memory."""
-_BULK_WRITE: Final = 8
-"""The fixed cost of one multi-command write, which is added to its number of outcomes.
+"""The maximum total number of outcomes that are saved for multi-command writes.
 
-The total cost of all saved writes is limited by ``BULK_MAX``.
+The limit bounds the memory that deduplication uses.
+"""
+_BULK_WRITE: Final = 8
+"""The overhead of saving one multi-command write, measured in outcomes.
+
+Each saved write counts toward ``BULK_MAX`` with its number of outcomes plus this overhead.
 """
 _FORGOTTEN_SHARE: Final = 64
 """When a table is full, the oldest 1/64 of its entries are evicted together.
@@ -58,13 +61,13 @@ FIELDS: Final = 3
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 _Key = TypeVar("_Key")
 Run = Callable[[Part, str], list[Outcome]]
-"""A function that applies one write, given its commands and the protocol that it arrived over."""
+"""A function that applies one write. Its arguments are the commands and the protocol name."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
 PackedOutcomes = tuple[int, bytes]
-"""The number of outcomes of a write, and those outcomes encoded as MessagePack.
+"""A pair of a write's outcome count and its MessagePack-encoded outcomes.
 
-Decoded outcomes would take eight times as much memory.
+The outcomes are stored encoded, because decoded outcomes need eight times as much memory.
 """
 
 
@@ -76,15 +79,18 @@ class Origins:
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
         self.is_read = False
-        """True while a snapshot is in progress. Write histories must then be copied on write."""
+        """True while a snapshot is reading this table.
+
+        During that time, a client's list of recent writes must be copied before it is modified.
+        """
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
         self._bulk: dict[tuple[str, int], PackedOutcomes] = {}
-        """The outcomes of multi-command writes by (client, sequence number), in log order.
+        """The outcomes of multi-command writes, keyed by (client, sequence number), in log order.
 
-        They are evicted independently of ``_windows``, so an entry may remain after its client has
-        been evicted.
+        This dict and ``_windows`` are pruned independently, so outcomes may remain here after their
+        client has been removed from ``_windows``.
         """
         self._bulk_count = 0
 
@@ -180,8 +186,8 @@ class Origins:
 
     def _keep_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         bulk = self._bulk
-        # The client was evicted and has now sent this sequence number again, so discard the old
-        # outcomes.
+        # The key can already exist if the client was dropped from ``_windows`` and then sent the
+        # same sequence number again. In that case, discard the old outcomes.
         if (client, seq) in bulk:
             self._bulk_count -= bulk.pop((client, seq))[0] + _BULK_WRITE
         bulk[client, seq] = len(outcomes), _encode(outcomes)

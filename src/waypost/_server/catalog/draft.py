@@ -16,7 +16,10 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
 
 READ_BYTES_MAX: Final = 1 << 20
-"""The maximum amount of key data that one transaction may read. It bounds the outcome's size."""
+"""The maximum total size of the keys and values that one transaction may read.
+
+The data is returned in the transaction's result, so this limit bounds the size of the result.
+"""
 
 MissKind = Literal[
     "stale",
@@ -44,7 +47,7 @@ class Miss(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Draft:
-    """A set of uncommitted changes on top of the catalog's keys."""
+    """A set of changes to the key-value table that have not been committed yet."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -53,9 +56,9 @@ class Draft:
         self._room = READ_BYTES_MAX
 
     def operate(self, operation: KeyOperation) -> list[Pair] | Miss:
-        """Run one operation and return the affected pairs, or a ``Miss`` if it fails.
+        """Run one operation and return the affected key-value pairs, or a ``Miss`` if it fails.
 
-        Only read operations include the values in the result.
+        The returned pairs include their values only if the operation is a read.
         """
         match operation:
             case PutKey():

@@ -19,11 +19,15 @@ time is the timestamp of the log entry being applied.
 import msgspec
 
 EVICTIONS_MIN = 5
-"""The minimum bucket capacity, so that evictions in small services are never delayed."""
-EVICTIONS_PERCENT = 30
-"""The bucket capacity as a percentage of the service's instances.
+"""The minimum capacity of a service's token bucket, in evictions.
 
-It is well below half, so that a brief network failure cannot evict most of a service.
+The minimum ensures that evictions in small services are not delayed.
+"""
+EVICTIONS_PERCENT = 30
+"""The capacity of a service's token bucket, as a percentage of the service's instances.
+
+The percentage is well below 50, so that a brief network failure cannot cause most instances of a
+service to be evicted.
 """
 WINDOW_MS = 30_000
 """The time that an empty token bucket takes to refill.

@@ -31,7 +31,10 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost.model import Change, ChangeKind, Revision, ServiceName
 
 CHANGES_MAX: Final = 100_000
-"""The number of changes to retain. A watch that misses more than this receives a snapshot."""
+"""The number of changes to keep in the history.
+
+A watch client that misses more changes than this receives a full snapshot instead.
+"""
 BYTES_MAX: Final = 48 << 20
 """The maximum uncompressed size of the history.
 
@@ -40,8 +43,8 @@ This limit is reached before ``CHANGES_MAX`` only if the instance records are la
 _BLOCKS: Final = 500
 """The approximate number of compressed blocks in a full history.
 
-A block is closed at this fraction of ``CHANGES_MAX`` or ``BYTES_MAX``, so that it stays small and
-quick to decompress.
+A new block is started when the current block reaches ``CHANGES_MAX / _BLOCKS`` changes or
+``BYTES_MAX / _BLOCKS`` bytes. Small blocks are quick to decompress.
 """
 _ARRAY_32: Final = 0xDD
 _LIST_HEAD: Final = struct.Struct(">BI")
@@ -56,7 +59,7 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str = ""
     """The identity name, or "" if the write was anonymous."""
     address: str = ""
-    """The client's host. It is recorded only for writes that have an identity."""
+    """The client's network address. It is recorded only for authenticated writes."""
 
 
 class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
@@ -66,7 +69,7 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int = 0
     """The cluster time of the entry."""
     wall_ms: int = 0
-    """The leader's wall clock as Unix time, or 0 if the entry does not record it."""
+    """The Unix time of the entry according to the leader's clock, or 0 if it was not recorded."""
     changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
     """The changes in order. Each includes the instance's encoded record after the change."""
 
@@ -74,7 +77,7 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
         return {service: None for service, *_ in self.changes}
 
     def unpacked(self, services: Container[ServiceName] | None = None) -> list[Change]:
-        """Decode the changes for watchers, optionally only those of the given services."""
+        """Decode this entry's changes. If ``services`` is given, skip all other services."""
         return [
             Change(self.revision, kind, unpack(row), self.at_ms, author.name)
             for service, kind, author, row in self.changes
@@ -273,7 +276,8 @@ def _decompress(entries: bytes) -> list[EntryChanges]:
 def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryChanges]:
     """Yield a block's entries that mention the service, newest first.
 
-    Only items that contain the encoded name are decoded, which is about five times faster.
+    To save time, only entries whose raw bytes contain the service name are decoded. This is about
+    five times faster than decoding the whole block.
     """
     name = msgspec.msgpack.encode(service)
     for entry in _items_with(name, zstandard.decompress(block.entries)):
@@ -283,7 +287,7 @@ def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryCha
 
 
 def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
-    """Yield the items of an encoded list that contain ``part``, in reverse order."""
+    """Yield the items of a MessagePack array whose bytes contain ``part``, last item first."""
     items, end = _split(packed)[::-1], len(packed)
     from_end = list(accumulate(map(len, items)))
     while (at := packed.rfind(part, len(packed) - from_end[-1], end)) >= 0:

@@ -172,7 +172,7 @@ def _duplicate_token(catalog: Catalog, sha256: bytes) -> Refused | None:
 
 
 def _no_admin_left(table: IdentityTable, name: str, after: Identity | None) -> Refused | None:
-    """Return a refusal if the change would remove the last admin of an enforced registry."""
+    """Return a refusal if the change would remove the last admin while tokens are required."""
     left = [each for each in table.by_name.values() if each.name != name]
     if after is not None:
         left.append(after)

@@ -89,8 +89,8 @@ def _register_again(
     given, held = command.instance, before.instance
     session_id, session = command.session, None
     is_same_session = session_id == before.session
-    # Look up the session only if it has changed, because the session in an existing record is
-    # always open.
+    # Look up the session only if the command names a different session than the stored record. The
+    # stored record's session is known to be open.
     if session_id and not is_same_session:
         session = catalog.sessions.find(session_id)
         if session is None:
@@ -106,8 +106,8 @@ def _register_again(
             return _invalid_incarnation(incarnation)
         catalog.serial = incarnation
     given = replace(given, incarnation=incarnation)
-    # The metadata is equal, but its keys may be in a different order. Reuse the stored dict, so
-    # that the encoded record does not change.
+    # If the new metadata equals the stored metadata, reuse the stored dict. The new dict may have a
+    # different key order, which would change the encoded record.
     if len(held.meta) > 1 and given.meta == held.meta:
         given = replace(given, meta=held.meta)
     is_unchanged = given == held
@@ -191,7 +191,7 @@ def deregister(catalog: Catalog, command: Deregister) -> Outcome:
 
 
 def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
-    """Deregister an instance whose check stayed critical."""
+    """Deregister an instance whose health check has been critical for too long."""
     key = command.service, command.id
     state = catalog.checks.find(key, "", command.check_id)
     if state is None or (state.status, state.since_ms) != ("critical", command.since_ms):
@@ -221,7 +221,7 @@ def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) ->
 
 
 def unknown_session(session_id: SessionId) -> Refused:
-    """Build the refusal for a command that names a session that is not open."""
+    """Build the error for a command that refers to a closed or unknown session."""
     return Refused(
         UnknownSession.code,
         f"The session {session_id!r} has ended or never existed. Open a new session and register "
@@ -230,7 +230,7 @@ def unknown_session(session_id: SessionId) -> Refused:
 
 
 def superseded(instance_id: InstanceId, requested: int, held: int) -> Refused:
-    """Build the refusal for a command that names an outdated incarnation."""
+    """Build the error for a command that refers to an outdated incarnation of an instance."""
     return Refused(
         Superseded.code,
         f"Incarnation {requested} of the instance {instance_id!r} was superseded by incarnation "

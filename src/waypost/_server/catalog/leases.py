@@ -1,8 +1,8 @@
 """Apply the commands that open, suspend and end sessions, and update the sessions' instances.
 
-An instance leaves the catalog when it is deregistered, when its session is closed, or when it is
-evicted. Only eviction is rate-limited (see ``eviction``), because an expired lease does not prove
-that the instance is dead.
+An instance is removed from the catalog when it is deregistered, when its session is closed, or when
+it is evicted because its lease expired. Only eviction is rate-limited (see ``eviction``), because
+an expired lease does not prove that the instance is dead.
 """
 
 from itertools import islice
@@ -62,7 +62,7 @@ def detach(catalog: Catalog, command: Detach) -> Outcome:
 
 
 def suspect(catalog: Catalog, command: Suspect) -> Outcome:
-    """Mark a session's instances as suspect, and return the number that changed."""
+    """Mark a session's instances as suspect, and return how many were newly marked."""
     session = _attached(catalog, command)
     if session is None:
         return 0
@@ -88,8 +88,8 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
     evicted = 0
     for name, records in by_service.items():
         service = catalog.services.by_name[name]
-        # If the service already has instances waiting for eviction (orphans), leave the eviction
-        # budget to the next Sweep command, which removes the oldest first.
+        # If older instances of this service (orphans) are already waiting for eviction, evict
+        # nothing here. The next Sweep command then evicts the oldest instances first.
         granted = 0
         if not service.orphans:
             granted = catalog.services.take_evictions(service, len(records), catalog.now_ms)
@@ -117,7 +117,11 @@ def sweep(catalog: Catalog, _: Sweep) -> Outcome:
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
-    """Return the command's session, or None if it has ended or reattached in the meantime."""
+    """Return the command's session, or None if the command is out of date.
+
+    A command is out of date if the session has ended or its client has reconnected since the
+    command was issued.
+    """
     session = catalog.sessions.find(command.session)
     is_current = session is not None and session.attachment == command.attachment
     return session if is_current else None

@@ -26,16 +26,25 @@ from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 
 LOCK_SESSIONS_MAX: Final = 65_536
-"""The maximum number of open lock sessions. It bounds the memory used by leaked sessions."""
+"""The maximum number of open lock sessions.
+
+The limit bounds memory use if clients never close their sessions.
+"""
 LOCK_DELAY_MS_MAX: Final = 60_000
-"""The longest lock delay. It matches Consul's limit."""
+"""The maximum time for which a key cannot be locked after its holder's session ends.
+
+Consul has the same limit.
+"""
 LEASE_TTLS: Final = 2
-"""The lease of a lock session as a multiple of its TTL. It matches Consul's multiplier."""
+"""The factor by which a lock session's TTL is multiplied to get its actual expiry time.
+
+Consul uses the same factor.
+"""
 _SESSION: Final = "holder:"
 
 
 def session_of(lock_session_id: str) -> SessionId:
-    """Return the id of the client session that backs a lock session with a TTL."""
+    """Return the id of the client session that tracks the given lock session's TTL."""
     return _SESSION + lock_session_id
 
 
@@ -82,7 +91,7 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
 
 
 def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
-    """Close a lock session and its backing client session."""
+    """Close a lock session, together with the client session that tracks its TTL."""
     session = catalog.sessions.find(session_of(command.id))
     if session is not None:
         catalog.sessions.remove(session)
@@ -91,7 +100,7 @@ def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
 
 
 def session_ended(catalog: Catalog, session_id: SessionId) -> None:
-    """Close the lock session that was backed by the given client session, if there is one."""
+    """Close the lock session, if any, that depends on a client session that has just ended."""
     if session_id.startswith(_SESSION):
         _end(catalog, session_id.removeprefix(_SESSION))
 
@@ -107,7 +116,7 @@ def end_without_checks(catalog: Catalog, node: NodeName) -> None:
 
 
 def unknown_lock_session(lock_session_id: str) -> Refused:
-    """Build the refusal for a command that names a lock session that is not open."""
+    """Build the error for a command that refers to a closed or unknown lock session."""
     return Refused(
         UnknownLockSession.code,
         f"The lock session {lock_session_id!r} has ended or never existed. Open a new lock "
@@ -116,7 +125,10 @@ def unknown_lock_session(lock_session_id: str) -> Refused:
 
 
 def _end(catalog: Catalog, lock_session_id: str) -> int:
-    """Remove a lock session and release or delete its keys. Return 1 if it existed, else 0."""
+    """Remove a lock session, and release or delete the keys that it has locked.
+
+    Return 1 if the lock session existed, and 0 otherwise.
+    """
     table, keys = catalog.lock_sessions, catalog.keys
     lock_session = table.find(lock_session_id)
     if lock_session is None:
@@ -142,6 +154,9 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
 
 
 def _is_lost(catalog: Catalog, node: NodeName, check_id: str) -> bool:
-    """Return True if a check of the node or of one of its instances is critical or missing."""
+    """Return True if the given check is critical or does not exist.
+
+    The check may belong to the node or to any instance on the node.
+    """
     found = catalog.check_on(node, check_id)
     return found is None or found.status == "critical"

@@ -1,8 +1,9 @@
-"""Apply the commands for nodes, which here are the machines or agents that instances run on.
+"""Apply the commands that register and deregister nodes.
 
-A node can be registered explicitly (``entries``), but it needs no entry to have instances or
-checks. Each instance names its node, so the list of instances per node is a derived index and is
-not part of the replicated state. Instances without a node are not indexed.
+In this module, a node is a machine or agent that instances run on. A node can be registered
+explicitly (``entries``), but an unregistered node can also have instances and checks. Each instance
+stores the name of its node, so the list of instances per node is a derived index and is not part of
+the replicated state. Instances without a node are not indexed.
 """
 
 from typing import Final
@@ -17,7 +18,10 @@ from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, UnknownNode
 
 NODES_MAX: Final = 100_000
-"""The maximum number of registered nodes. It bounds memory use and the size of snapshots."""
+"""The maximum number of registered nodes.
+
+The limit bounds memory use and the size of snapshots.
+"""
 
 
 def put_node(catalog: Catalog, command: PutNode) -> Outcome:
@@ -37,7 +41,10 @@ def put_node(catalog: Catalog, command: PutNode) -> Outcome:
 
 
 def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
-    """Remove a node's entry and checks, and close its lock sessions. Its instances remain."""
+    """Deregister a node, remove its checks and close its lock sessions.
+
+    The instances on the node stay registered.
+    """
     name, entries = command.node, catalog.nodes.entries
     if name not in entries and name not in catalog.checks.nodes:
         return Refused(

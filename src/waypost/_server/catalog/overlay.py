@@ -8,10 +8,10 @@ V = TypeVar("V")
 
 
 def overlay(under: dict[K, V], wrap: Callable[[V], V] | None = None) -> dict[K, V]:
-    """Return a copy-on-write view of a dict, valid as long as the original does not change.
+    """Return a copy-on-write view of a dict.
 
-    If the caller mutates values in place, ``wrap`` must return a private copy or view of each
-    value. Values must not be None.
+    The view is valid only while the original dict is unchanged. If the caller mutates values in
+    place, ``wrap`` must return a private copy or view of each value. Values must not be None.
     """
     return cast("dict[K, V]", _Overlay(under, wrap))
 

@@ -38,19 +38,24 @@ KEY: Final = "\0key"
 SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
 _ROW_BYTES: Final = 512
-"""The fixed cost charged for every resource, which accounts for the table overhead."""
-_LOCK_SESSION_BYTES: Final = 8 << 10
-"""The cost charged for a lock session.
+"""The number of bytes that every resource counts toward a quota, in addition to its own size.
 
-It exceeds the real size, so that one identity cannot use up the registry's lock session limit.
+This amount accounts for the memory overhead of a table entry.
+"""
+_LOCK_SESSION_BYTES: Final = 8 << 10
+"""The number of bytes that a lock session counts toward its owner's quota.
+
+The amount is deliberately higher than the real size. An identity therefore reaches its quota before
+it can use up all of the registry's lock sessions.
 """
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
-    """Return True if the commands only re-register the identity's instances at the same size.
+    """Return True if the commands leave the quota usage of the identity ``name`` unchanged.
 
-    This is the common case, and it requires no quota accounting.
+    This holds if every command re-registers an instance that the identity already owns, with the
+    same encoded size. The caller can skip quota accounting in this common case.
     """
     for command in commands:
         if type(command) is not Register:
@@ -68,7 +73,10 @@ def run_as_owner(
     command: Command,
     run: Callable[[Catalog, Any], Outcome],
 ) -> Outcome:
-    """Run a command unless it exceeds the quota, and record the owner of the written resources."""
+    """Run a command, and record the owner of each resource that the command writes.
+
+    Return a refusal instead if the command would exceed the identity's quota.
+    """
     owners = catalog.owners
     if changes_no_share(owners, acts_for.name, [command]):
         return run(catalog, command)
@@ -100,7 +108,7 @@ def release_what_ended(catalog: Catalog) -> None:
 
 
 def _claims(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
-    """Return the quota usage that each resource written by the command will have on success."""
+    """Return the quota usage of each resource that the command writes, assuming it succeeds."""
     match command:
         case Register(instance):
             checks = [state.check for state in catalog.checks.own((instance.service, instance.id))]
@@ -137,8 +145,8 @@ def _claim_of_check(
 ) -> dict[Thing, Share]:
     """Return the quota usage of an instance after one of its checks is added or removed.
 
-    The usage is charged to the instance's owner. If there is no owner, it is charged to the writing
-    identity, but only if that identity may register the service.
+    The usage is charged to the instance's owner. If the instance has no owner, the usage is charged
+    to the identity that sent the command, provided that this identity may register the service.
     """
     key = command.service, command.id
     record = (catalog.service(command.service) or {}).get(command.id)

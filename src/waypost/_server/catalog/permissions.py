@@ -50,9 +50,12 @@ _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
 _LOCK_SESSION: Final = "holder:"
 _SEAL_DIGITS: Final = 12
-"""The length of the identity hash in a lock session id. It fills the last group of a UUID."""
+"""The number of hex digits in the hash that binds a lock session id to its owner.
+
+The id is formatted as a UUID, and the hash is stored in the UUID's last group, which has 12 digits.
+"""
 _ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
-"""The metadata keys that list comma-separated aliases under which an instance can be resolved."""
+"""The metadata keys whose values are comma-separated aliases for an instance's service name."""
 
 
 class OperationDenied(Denied):
@@ -64,10 +67,10 @@ class OperationDenied(Denied):
 
 
 def session_of(identity: str, session: str) -> str:
-    """Return the catalog id of an identity's session.
+    """Return the id under which the catalog stores an identity's session.
 
     The id is prefixed with the identity name, so other identities cannot use the session even if
-    they know its id.
+    they know the id that the client chose.
     """
     return f"{_OWNED_SESSION}{identity}:{session}"
 
@@ -98,9 +101,9 @@ def may(identity: Identity, command: Command | Operation) -> bool:
 
 
 def subject_of(command: Command) -> tuple[str, str] | None:
-    """Return the key for caching the result of ``may``, or None if it cannot be cached.
+    """Return a cache key for the result of ``may``, or None if the result must not be cached.
 
-    Only registrations without aliases are cacheable.
+    The result is cached only for registrations without aliases.
     """
     if type(command) is Register:
         instance = command.instance
@@ -146,11 +149,14 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     CloseLockSession: "destroy this lock session",
     Transact: "run every operation in this transaction",
 }
-"""The verb phrase for each command that a non-admin can be granted."""
+"""The description of each command type, for use in "permission denied" messages.
+
+Commands that only admins may run are not listed.
+"""
 
 
 def what_it_does(command: Command | Operation) -> str:
-    """Describe a command and its services or keys as a verb phrase for an error message."""
+    """Describe a command for an error message, for example "write the key 'a'"."""
     if isinstance(command, RegisterChecked):
         command = command.register
     names = [getattr(command, "service", ""), getattr(command, "key", "")]
@@ -160,7 +166,8 @@ def what_it_does(command: Command | Operation) -> str:
     if isinstance(command, DropKey) and command.is_prefix:
         return f"delete the keys under {shown}" if shown else "delete all keys"
     action = _ACTIONS.get(type(command), "perform this admin operation")
-    return action.format(shown or "a node")  # Only a node check has no service or key.
+    # Commands for node checks have no service or key, so name "a node" as the target.
+    return action.format(shown or "a node")
 
 
 # Services
@@ -189,10 +196,11 @@ def _aliases(instance: Instance) -> list[str]:
         return []
     texts = [instance.meta.get(key, "") for key in _ALIASES]
     names = [name.strip().lower() for text in texts for name in text.split(",")]
-    # Clients look up an MCP server by the name in its description, so that name needs a grant like
-    # any other alias.
+    # Clients look up an MCP server by the name in its description. Treat that name as an alias, so
+    # that registering it requires permission.
     if text := text_of(instance, "mcp"):
-        # An invalid description is never served to clients, so it adds no alias.
+        # Ignore an invalid description. It is never served to clients, so its name cannot act as an
+        # alias.
         with suppress(Invalid):
             name = read_description("mcp", text).name.lower()
             # No extra grant is needed if the MCP name is just the service name with a domain
@@ -205,8 +213,8 @@ def _aliases(instance: Instance) -> list[str]:
 def _may_use_session(identity: Identity, session: str) -> bool:
     """Return True if the identity may use the session.
 
-    The identity must own the session. If the session is the lease of a single instance, permission
-    to register that instance's service is enough.
+    Normally, the identity must own the session. A lease session, which keeps a single instance
+    alive, may be used by any identity that may register the instance's service.
     """
     if session.startswith(_LEASE):
         return covers(identity.grants.register, _leased(session))
@@ -217,7 +225,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
 
 
 def _leased(session: str) -> ServiceName:
-    """Return the service of a single-instance lease session, or "" for any other session."""
+    """Return the service name in a "lease:SERVICE/ID" session id, or "" for any other id."""
     is_lease = session.startswith(_LEASE)
     return session.removeprefix(_LEASE).rpartition("/")[0] if is_lease else ""
 
@@ -225,7 +233,7 @@ def _leased(session: str) -> ServiceName:
 def _may_end_session(identity: Identity, command: Detach) -> bool:
     """Return True if the identity may end the session.
 
-    Permission to remove an instance includes permission to end its lease.
+    An identity that may remove an instance may also end that instance's lease session.
     """
     service = _leased(command.session)
     if service:
@@ -234,7 +242,8 @@ def _may_end_session(identity: Identity, command: Detach) -> bool:
 
 
 def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportCheck) -> bool:
-    if not command.service:  # A node check affects every service on the node.
+    # A node check affects every service on the node, so require permission for all services.
+    if not command.service:
         return covers_all(identity.grants.operate, "")
     return _may_change(identity.grants, command.service)
 
@@ -244,10 +253,11 @@ def _may_operate_all(identity: Identity, _: object) -> bool:
 
 
 def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck) -> bool:
-    """Return True if the identity may run a transaction operation on a node.
+    """Return True if the identity may run a node, service or check operation in a transaction.
 
-    The operation does not name its services, so the grant must cover all services. Reading a check
-    requires the operate grant, because its target and output may contain passwords.
+    These operations can affect any service on a node, so the identity needs a grant for all
+    services. Reading a check requires the "operate" grant, because a check's target and output may
+    contain passwords.
     """
     grants = identity.grants
     is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
@@ -326,7 +336,8 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.PONG: _always,
     wire.STATUS: _always,
     wire.CERTIFICATE: _always,
-    # The responses to these requests are filtered by the identity's grants.
+    # These requests are always allowed, because the responses include only the services that the
+    # identity may see.
     wire.LIST: _always,
     wire.INSPECT: _always,
     wire.RESOLVE: _may_see,
@@ -337,4 +348,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.VERIFY: _may_change,
     wire.LOAD: _may_change,
 }
-"""The rule for each request kind. CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS require an admin."""
+"""The authorization rule for each kind of request.
+
+Requests without a rule (CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS) require an admin.
+"""

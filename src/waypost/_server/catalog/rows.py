@@ -22,9 +22,12 @@ unpack: Final = msgspec.msgpack.Decoder(Record).decode
 
 
 def has_address_of(row: Row, instance: Instance) -> bool:
-    """Return True if a row has the instance's service, id, host and port, without decoding it."""
-    # A row starts with two one-byte array headers (for the record and its instance), and ``fields``
-    # starts with one. Skip the headers and compare the rest.
+    """Return True if an encoded record has the same service, id, host and port as ``instance``.
+
+    The comparison works on the raw bytes, so the record is not decoded.
+    """
+    # Skip the MessagePack array headers before comparing. The row starts with two one-byte headers
+    # (for the record and its instance), and ``fields`` starts with one.
     fields = pack((instance.service, instance.id, instance.host, instance.port))
     return row.startswith(fields[1:], 2)
 

@@ -88,25 +88,33 @@ VERSION: Final = 4
 VERSION_WITH_IDENTITIES: Final = 6
 VERSION_WITH_HISTORY: Final = 7
 CHUNK_BYTES: Final = 128 * 1024
-"""The target size of a snapshot chunk. Encoding one chunk takes at most two milliseconds."""
+"""The target size of a snapshot chunk.
+
+A chunk of this size takes at most two milliseconds to encode.
+"""
 _ROWS_PER_FRAME: Final = 256
-"""The maximum number of rows per frame. It keeps each frame quick to encode and decode."""
+"""The maximum number of rows per frame. Small frames are quick to encode and decode."""
 _CHECKED_PER_FRAME: Final = 64
 """The maximum number of instances or nodes whose checks are written in one frame.
 
-A frame stays below ``FRAME_BYTES_MAX`` even if each of them has 64 checks of 12 KiB.
+This limit keeps a frame below ``FRAME_BYTES_MAX`` even in the worst case, where every instance or
+node has 64 checks of 12 KiB each.
 """
 _OUTCOMES_PER_FRAME: Final = 4_096
 """The number of write outcomes after which a new frame is started.
 
-It equals the maximum number of commands in one write.
+The value matches the maximum number of commands in one write.
 """
 _VALUE_BYTES_PER_FRAME: Final = 64 * 1024
-"""The total size of values after which a new frame is started, so each frame encodes quickly."""
+"""The total size of key-value data after which a new frame is started.
+
+Small frames are quick to encode.
+"""
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 """The maximum size of a frame.
 
-Even 256 records of maximum size fit within this limit, so a larger frame indicates corruption.
+Even a frame with 256 records of maximum size fits within this limit, so a larger frame indicates
+corruption.
 """
 _HEADER_BYTES: Final = 8
 """The size of a frame header, which has a 4-byte length and a 4-byte checksum."""
@@ -246,11 +254,11 @@ def dump(
     """Serialize the catalog's current state as an iterator of chunks.
 
     The catalog may be modified during the iteration without affecting the result. A caller that
-    stops early should close the iterator or drop its reference to it.
+    stops early should close or discard the iterator.
     """
     chunks = _dump(catalog, chunk_bytes, with_history)
-    # Advance to the first yield, so that the capture starts now and the ``finally`` block is
-    # active.
+    # Advance the generator to its first yield. This captures the catalog's state now, and ensures
+    # that closing the generator runs its ``finally`` block.
     next(chunks)
     return chunks
 
@@ -258,7 +266,8 @@ def dump(
 def digest(catalog: Catalog) -> bytes:
     """Return a 16-byte hash of the catalog's state, for comparing replicas.
 
-    The history is excluded, because it starts later on a node that loaded an older snapshot format.
+    The hash excludes the change history, which can differ between replicas. A node that loaded a
+    snapshot in an older format has a shorter history.
     """
     state = blake2b(digest_size=16)
     for chunk in dump(catalog, with_history=False):
@@ -307,7 +316,11 @@ def _captured(
     sessions: Capture[int, list[Session]],
     with_history: bool,
 ) -> Iterable[_Payload]:
-    """Copy the remaining catalog state now, and return a lazy iterable of its frames."""
+    """Return a lazy iterable of the frames that make up a snapshot of the current state.
+
+    The caller has already captured the services and sessions. All other tables are copied here, so
+    that later changes do not affect the frames.
+    """
     checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
     lock_sessions, events = catalog.lock_sessions, catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
@@ -380,7 +393,7 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
 
 
 def _pair_frames(chunks: list[list[Pair]]) -> Iterator[_Payload]:
-    """Group pairs into frames, limiting both their number and the total size of their values."""
+    """Group key-value pairs into frames, limiting the pair count and data size of each frame."""
     pairs: list[Pair] = []
     size = 0
     for pair in chain.from_iterable(chunks):

@@ -43,15 +43,21 @@ class Applied(msgspec.Struct):
     changed: dict[ServiceName, None] = {}
     """The services whose instances changed."""
     repeated: dict[int, Revision] = {}
-    """Maps the position of each duplicate write to the revision at which it was first applied."""
+    """A map from each duplicate write's position in the batch to its original revision."""
     touched: Touched | None = None
     """The changes to keys, lock sessions and events, or None if there were none."""
     rechecked: dict[ServiceName, None] = {}
-    """The services whose checks or nodes changed. The key "" means that a node changed."""
+    """The services whose checks or nodes changed.
+
+    The dict also contains an empty string if any node changed.
+    """
     reattached: list[SessionId] = []
     """The ids of the client sessions that this entry opened, reattached or ended."""
     superseded: list[tuple[Record, int]] = []
-    """The previous record and new incarnation of each instance that another session took over."""
+    """The instances that a different session took over.
+
+    Each item holds the instance's previous record and its new incarnation number.
+    """
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
     """The writes that were made on behalf of an identity, with their outcomes."""
     has_new_access: bool = False
@@ -75,9 +81,9 @@ class Catalog:
     """
 
     spans_sites = False
-    """True if a name can resolve to a differently named service in another site.
+    """True if a lookup may return a service with a different name from another site.
 
-    See ``granted_as``.
+    ``granted_as`` returns the names that authorize such a lookup.
     """
 
     def __init__(self, history: History | None = None) -> None:
@@ -86,9 +92,10 @@ class Catalog:
         self.now_ms = 0
         """The cluster time, which is the highest timestamp of any applied entry."""
         self.serial = 0
-        """The highest number assigned so far to an instance incarnation or a session attachment.
+        """The highest serial number that has been assigned so far.
 
-        It may exceed ``revision``.
+        Serial numbers identify instance incarnations and session attachments. The value may exceed
+        ``revision``.
         """
         self.services = ServiceTable()
         self.sessions = SessionTable()
@@ -103,7 +110,8 @@ class Catalog:
         self.origins = Origins()
         self.history = History() if history is None else history
         self.is_compiled = speedups.IS_ACTIVE
-        """Whether the C extension is used. The results are the same either way."""
+        """True if commands are applied by the C extension, which gives the same results as Python.
+        """
         self.applied = Applied()
         """The effects of the entry being applied, or of the last entry if none is in progress."""
 
@@ -133,7 +141,10 @@ class Catalog:
         return (name,)
 
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
-        """Return True if the client may see a service's check details. "" means all services."""
+        """Return True if the client may see the details of a service's health checks.
+
+        An empty name means all services.
+        """
         return True
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
@@ -171,9 +182,9 @@ class Catalog:
         return sorted(held_by(session, self.services), key=key_of)
 
     def declared(self, record: Record) -> tuple[Health, str]:
-        """Return the health and reason set by the provider or an operator, ignoring checks.
+        """Return an instance's health and reason as set by its provider or an operator.
 
-        The record itself contains the worst of this health and the check results.
+        Unlike ``record.health``, the returned health does not take check results into account.
         """
         checked = self.checks.instances.get(key_of(record))
         return (record.health, record.why) if checked is None else (checked.declared, checked.why)
@@ -184,8 +195,8 @@ class Catalog:
         if of_node is not None:
             return of_node
         for key in sorted(self.checks.owners(node, check_id)):
-            # An instance that is being removed from the node may still be in the check index, so
-            # confirm it in the node index.
+            # The check index may still list an instance that is being removed from the node. Use
+            # the node index to confirm that the instance is still on the node.
             if key in self.nodes.with_id(node, key[1]):
                 return self.checks.find(key, "", check_id)
         return None
@@ -202,8 +213,8 @@ class Catalog:
     def capture(self) -> tuple[Capture[ServiceName, ServiceEntry], Capture[int, list[Session]]]:
         """Start a point-in-time capture of the services and sessions for a snapshot.
 
-        Until ``release`` is called, the deduplication table and the key-value table are also copied
-        on write.
+        The deduplication table and the key-value table also use copy-on-write until ``release`` is
+        called.
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
         sessions = Capture(

@@ -41,9 +41,9 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record
 
 OPERATIONS_MAX: Final = 128
-"""The maximum number of operations in a transaction. It matches Consul's limit."""
+"""The maximum number of operations in a transaction. Consul has the same limit."""
 IMPLIED_REVISION: Final = 1
-"""The revision reported for a node that exists without an explicit entry."""
+"""The revision to report for a node that is in use but was never registered explicitly."""
 CatalogOperation = OnNode | OnService | OnCheck
 
 
@@ -51,17 +51,24 @@ class TransactionEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a node, service or check operation in a transaction."""
 
     pairs_before: int
-    """The number of key-value results before this one, used to restore the operation order."""
+    """The number of key-value results that precede this result.
+
+    The two kinds of results are stored in separate lists, and this count is used to merge them in
+    operation order.
+    """
     entry: NodeEntry | None = None
     record: Record | None = None
     check: CheckState | None = None
 
 
 class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a transaction. If ``missed`` is not empty, nothing was changed."""
+    """The result of a transaction.
+
+    If ``missed`` is not empty, the transaction failed and changed nothing.
+    """
 
     pairs: list[Pair]
-    """The key results in operation order. Only read operations include the values."""
+    """The results of the key-value operations, in order. Only reads include the values."""
     missed: list[tuple[int, Miss]]
     """The position and failure reason of each operation that failed."""
     found: list[TransactionEntry] = []
@@ -190,8 +197,8 @@ def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
         return _missed(put_node(catalog, PutNode(given))) or catalog.nodes.entries[name]
     for key in catalog.nodes.on(name):
         deregister(catalog, Deregister(*key))
-    # Ignore the outcome. The command is refused if the node had only instances and no entry or
-    # checks, in which case nothing is left to remove.
+    # Ignore the result of drop_node. It fails only if the node has no entry and no checks, in which
+    # case nothing is left to remove.
     drop_node(catalog, DropNode(name))
     return None
 
@@ -237,8 +244,8 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
         owner = record.instance.service, record.instance.id, ""
     if before is not None and (before.service, before.id, before.node) != owner:
         _drop(catalog, before)
-    # The registry runs this check itself, so keep its probe settings and update only the name and
-    # notes.
+    # If the registry runs the existing check itself, keep the check's probe settings and update
+    # only its name and notes.
     if before is not None and before.check.kind != "manual":
         given = msgspec.structs.replace(before.check, name=given.name, notes=given.notes)
     put = PutCheck(*owner, given, operation.status, operation.output)

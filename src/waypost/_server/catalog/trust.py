@@ -29,7 +29,7 @@ from waypost.errors import Rejected
 INVITES_MAX: Final = 256
 """The maximum number of unexpired invites.
 
-The limit is low because every change copies the whole invite table.
+The whole invite table is copied whenever it changes, so the limit is low.
 """
 
 

@@ -34,7 +34,11 @@ def number(field: int, value: int) -> bytes:
 
 
 def chosen(field: int, value: int) -> bytes:
-    """Encode an integer member of a ``oneof``. Zero is included, since it selects the member."""
+    """Encode an integer field that is part of a ``oneof``.
+
+    The field is written even if its value is zero, because its presence indicates which ``oneof``
+    field is set.
+    """
     return varint(field << 3 | _VARINT) + varint(value)
 
 
@@ -51,7 +55,8 @@ def message(field: int, encoded: bytes) -> bytes:
 def prefix(field: int, length: int) -> bytes:
     """Encode the key and length that precede the content of a bytes, string or message field."""
     key = field << 3 | _BYTES
-    # Fast path for a one-byte key and length. The xDS API calls this for every endpoint.
+    # Use a fast path if the key and the length each fit in one byte. Speed matters here, because
+    # the xDS API calls this function for every endpoint.
     if key < 0x80 and length < 0x80:
         return bytes((key, length))
     return varint(key) + varint(length)

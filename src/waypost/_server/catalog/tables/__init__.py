@@ -1,1 +1,1 @@
-"""The tables of the catalog. They hold data and indexes, and do not import the commands."""
+"""This package contains the catalog's tables and indexes, but no command handlers."""

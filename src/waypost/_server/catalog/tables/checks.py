@@ -14,7 +14,10 @@ States = tuple[CheckState, ...]
 
 
 class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
-    """The declared health and checks of an instance that is subject to at least one check."""
+    """An instance's health checks, and the health that its provider or an operator declared.
+
+    This entry exists only if the instance or its node has at least one check.
+    """
 
     declared: Health
     why: str
@@ -69,10 +72,10 @@ class CheckTable:
         self._reported_at: Revision = 0
 
     def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:
-        """Return the checks that were reported or redefined by the entry at ``revision``.
+        """Return the checks that were reported or redefined by the log entry at ``revision``.
 
-        The value is True for an existing check that was defined again, and False for a report. Only
-        the latest entry is tracked, and the data is not part of the replicated state.
+        Each check maps to True if it was redefined, and to False if a result was reported for it.
+        Only the latest log entry is tracked, and the data is not part of the replicated state.
         """
         if self._reported_at != revision:
             self._reported, self._reported_at = {}, revision
@@ -96,7 +99,7 @@ class CheckTable:
         return find_state(self.nodes.get(node, ()) if node else self.own(key), check_id)
 
     def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
-        """Return the instances on a node that have a check with this id. There is usually one."""
+        """Return the instances on a node that have a check with this id (usually just one)."""
         return self._owners.get((node, check_id), {})
 
     def overlaid(self) -> "CheckTable":

@@ -8,7 +8,7 @@ import msgspec
 from waypost.model import Revision
 
 EVENTS_MAX: Final = 256
-"""The number of events to retain. It matches the size of Consul's event buffer."""
+"""The number of recent events to keep. Consul keeps the same number."""
 
 
 class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):

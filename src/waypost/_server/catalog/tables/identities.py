@@ -66,10 +66,10 @@ class IdentityTable:
         self.next_end_ms = min(filter(None, ends), default=0)
 
     def change_of(self, acts_for: ActFor) -> Refused | None:
-        """Return a refusal if the write's identity has changed since it was authorized."""
+        """Return a refusal if the writer's identity was changed or revoked after authorization."""
         name = acts_for.name
-        # The local operator has no entry in this table. The node that proposed the write has
-        # already authenticated the operator.
+        # Accept writes from the local operator, which has no entry in this table. The node that
+        # proposed the write has already authenticated the operator.
         if name == OPERATOR:
             return None
         identity = self.by_name.get(name)
@@ -81,7 +81,7 @@ class IdentityTable:
         )
 
     def refusal(self, part: list[Command], *, is_mixed: bool) -> Refused | None:
-        """Return a refusal if these commands are not allowed without an identity."""
+        """Return a refusal if an anonymous client is not allowed to run these commands."""
         kinds = set(map(type, part))
         if self.is_enforced:
             is_allowed = kinds <= _INTERNAL_COMMANDS

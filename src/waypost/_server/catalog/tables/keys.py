@@ -29,20 +29,30 @@ import msgspec
 from waypost.model import Revision
 
 VALUE_BYTES_MAX: Final = 512 * 1024
-"""The maximum size of a value. It matches Consul's default limit."""
+"""The maximum size of a value. Consul has the same default limit."""
 KEY_BYTES_MAX: Final = 4_096
-"""The maximum size of a key. It allows deep paths but keeps keys cheap to compare and list."""
+"""The maximum size of a key.
+
+The limit is high enough for deeply nested paths, and low enough that keys are cheap to compare and
+list.
+"""
 PAIR_BYTES: Final = 256
 """The approximate memory overhead of a pair, in addition to its key and value."""
 GRAVES_MAX: Final = 4_096
-"""The maximum number of tombstones. It bounds the scan that computes the revision of a prefix."""
+"""The maximum number of tombstones, which record deleted keys.
+
+Computing the revision of a prefix scans the tombstones, so the limit keeps that scan short.
+"""
 _FORGOTTEN_SHARE: Final = 64
 """When there are too many tombstones, the oldest 1/64 of them are dropped at the same time.
 
 Dropping them in batches amortizes the cost of finding the oldest entries.
 """
 _CHUNK_MAX: Final = 1_024
-"""A chunk is split when it exceeds this many pairs, so that inserts and copies stay cheap."""
+"""The maximum number of key-value pairs in a chunk.
+
+Larger chunks are split in half, so that inserting into a chunk and copying a chunk stay cheap.
+"""
 
 _key_of = attrgetter("key")
 
@@ -54,7 +64,7 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes
     flags: int
     lock_index: int
-    """The number of times that the lock was acquired. It can serve as a fencing token."""
+    """The number of times that the key has been locked. Clients can use it as a fencing token."""
     holder: str
     created: Revision
     revision: Revision
@@ -84,7 +94,10 @@ class KeyTable:
         self.size = 0
         """The total size in bytes of all keys and values, plus the overhead per pair."""
         self.is_read = False
-        """True while a snapshot is in progress. Chunks must then be copied before modification."""
+        """True while a snapshot is reading this table.
+
+        During that time, a chunk must be copied before it is modified.
+        """
         self._by_key: dict[str, Pair] = {}
         self._starts: list[str] = []
         self._chunks: list[list[Pair]] = []
@@ -261,7 +274,7 @@ class KeyTable:
     # Snapshot support (see ``snapshot_format``)
 
     def chunks(self) -> list[list[Pair]]:
-        """Return the current chunks. They stay unmodified as long as ``is_read`` is set."""
+        """Return the current chunks, which will not be modified while ``is_read`` is True."""
         return self._chunks.copy()
 
     def graves(self) -> list[tuple[str, Revision]]:

@@ -9,9 +9,15 @@ from waypost._protocol.health_checks import NodeName
 from waypost.model import Revision
 
 ALIVE: Final = "serfHealth"
-"""The liveness check that Consul gives every node. Waypost treats it as always passing."""
+"""The id of the liveness check that Consul adds to every node.
+
+Waypost treats this check as always passing.
+"""
 _DELAYS_RETAINED_MIN: Final = 64
-"""The number of lock delays above which expired ones are pruned. Fewer use negligible memory."""
+"""The number of stored lock delays above which expired delays are removed.
+
+A smaller table uses too little memory to be worth pruning.
+"""
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -20,7 +26,7 @@ class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str
     name: str
     node: str
-    """The machine or agent that the client declared for this lock session."""
+    """The name of the machine or agent that the client specified when it opened the session."""
     ttl_ms: int
     """The TTL, or 0 if the lock session lasts until it is closed. See ``LEASE_TTLS``."""
     behavior: Literal["release", "delete"]
@@ -72,8 +78,9 @@ class LockSessionTable:
 
     def hold_back(self, key: str, until_ms: int, now_ms: int) -> None:
         """Prevent a key from being acquired until ``until_ms``."""
-        # Move the key to the end of the dict. Snapshots omit expired delays, so reusing an old
-        # position could give replicas different orders.
+        # Remove any old entry first, so that the key moves to the end of the dict. Snapshots omit
+        # expired entries, so only some replicas may still have the old entry. Updating it in place
+        # would make the dict order differ between replicas.
         self._delays.pop(key, None)
         self._delays[key] = until_ms
         if len(self._delays) > self._delays_retained:

@@ -21,7 +21,8 @@ class NodeTable:
         """The revision of the latest change to any node entry, including removals."""
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
         self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
-        """An index from lowercase names to the node names that contain uppercase letters."""
+        """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
+        """
 
     def on(self, name: NodeName) -> list[InstanceKey]:
         """Return the instances on a node, sorted by service and instance id."""
@@ -34,7 +35,10 @@ class NodeTable:
                 yield service, instance_id
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
-        """Return the instances on a node with the given id. Services may share an id."""
+        """Return the instances on a node that have the given id.
+
+        There may be several, because instances of different services can have the same id.
+        """
         services = self._on.get(name, {}).get(instance_id, ())
         return [(service, instance_id) for service in services]
 
@@ -64,7 +68,10 @@ class NodeTable:
         return copy
 
     def moved(self, key: InstanceKey, before: NodeName, node: NodeName) -> None:
-        """Move an instance from the node ``before`` to ``node`` in the index. "" means no node."""
+        """Update the index after an instance moved from the node ``before`` to ``node``.
+
+        An empty name means that the instance has no node.
+        """
         service, instance_id = key
         if before:
             left = self._on[before]

@@ -7,7 +7,11 @@ from waypost._protocol.identities import Quota
 from waypost.errors import Rejected
 
 Thing = tuple[str, str]
-"""A resource key: (service, instance id), or (kind, id) for a key, session or lock session."""
+"""The identifier of a resource that counts toward a quota.
+
+An instance is identified by (service, instance id). A key, session or lock session is identified by
+(kind, id).
+"""
 
 
 class Share(msgspec.Struct, array_like=True, gc=False):
@@ -46,7 +50,8 @@ class OwnerTable:
         self.release(thing)
         total = self.totals[share.owner] = self.total_of(share.owner)
         total.add(share)
-        share.owner = total.owner  # Share one string object to save memory.
+        # Reuse one string object for the owner name in all entries, to save memory.
+        share.owner = total.owner
         self.owned[thing] = share
         self._things.setdefault(share.owner, {})[thing] = None
 

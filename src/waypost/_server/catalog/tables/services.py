@@ -119,7 +119,10 @@ class ServiceTable:
         return unpack(self.by_name[key[0]].rows[key[1]])
 
     def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
-        """Add a record, or replace the record ``before``. A new service is added to the table."""
+        """Store an instance's record, replacing ``before`` if it is not None.
+
+        If this is the service's first instance, also add the service to the table.
+        """
         if service.revision != record.revision:
             self._begin_change(service, record.revision)
         instance_id = record.instance.id
@@ -137,7 +140,10 @@ class ServiceTable:
         self.changes.append((service.name, kind, self.author, row))
 
     def remove(self, service: ServiceEntry, last: Record) -> None:
-        """Remove an instance. ``last`` is its final record, with the reason for removal."""
+        """Remove an instance.
+
+        ``last`` is the instance's final record, which contains the reason for the removal.
+        """
         self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
         if is_orphan(last):
@@ -148,7 +154,10 @@ class ServiceTable:
         self.changes.append((service.name, "down", self.author, pack(last)))
 
     def take_evictions(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
-        """Consume eviction budget, and return how many of the ``wanted`` evictions are allowed."""
+        """Return how many of the ``wanted`` evictions the service's rate limit allows now.
+
+        The allowed evictions are deducted from the service's token bucket.
+        """
         self.keep(service)
         granted, service.bucket = take_budget(service.bucket, len(service.rows), wanted, now_ms)
         return granted
@@ -161,7 +170,10 @@ class ServiceTable:
         self.changed[service.name] = None
 
     def keep(self, service: ServiceEntry) -> None:
-        """Save a copy of a service for all snapshots in progress. Call this before modifying it."""
+        """Save a copy of a service for all snapshots in progress.
+
+        Call this method before modifying the service.
+        """
         for capture in self.captures:
             capture.keep(service.name)
 
@@ -178,21 +190,21 @@ class ServiceTable:
 
 
 def is_orphan(record: Record) -> bool:
-    """Return True if the record's session has expired but its eviction was rate-limited.
+    """Return True if the instance's session has expired but the instance is not yet evicted.
 
-    Only an instance with a session can become suspect. A suspect instance without a session must
-    therefore have had a session that expired.
+    This happens when the rate limit delays an eviction. Only an instance with a session can become
+    suspect, so a suspect instance without a session must have lost its session to expiry.
     """
     return record.suspect and not record.session
 
 
 def key_of(record: Record) -> InstanceKey:
-    """Return the (service, id) key that identifies an instance across its incarnations."""
+    """Return the (service, id) key of a record's instance."""
     return record.instance.service, record.instance.id
 
 
 def unknown_service(name: ServiceName) -> Refused:
-    """Build the refusal for a command that names a service without instances."""
+    """Build the error for a command that refers to a service that has no instances."""
     return Refused(
         UnknownService.code,
         f"The service {name!r} has no instances. Check the name, or register an instance first.",

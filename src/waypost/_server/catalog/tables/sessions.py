@@ -22,16 +22,24 @@ from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
 SHARDS = 256
-"""The number of shards. With a million sessions, each shard has about 4,000."""
+"""The number of shards in the session table.
+
+With a million sessions, each shard holds about 4,000 sessions.
+"""
 HELD_ROOM_MIN = 64
-"""The minimum length at which ``Session.held`` is pruned, so that small sessions rarely need it."""
+"""The length that ``Session.held`` must exceed before its stale entries are removed.
+
+Sessions with only a few instances rarely reach this length, so they avoid the cost of pruning.
+"""
 _SHARED_MAX = 1_024
-"""The maximum number of interned values. Clients choose the values, so the cache must be bounded.
+"""The maximum number of node names and durations to intern.
+
+Clients choose these values, so the cache could otherwise grow without limit.
 """
 
 
 class Session(Struct, frozen=True, gc=False):
-    """The session of one client process, and the node that tracks its liveness."""
+    """The session of one client process, including the name of the node that monitors it."""
 
     id: SessionId
     node: str
@@ -45,9 +53,10 @@ class Session(Struct, frozen=True, gc=False):
     held: list[str]
     """The instances registered with this session, as alternating service names and instance ids.
 
-    An instance that leaves the session stays in the list until the list exceeds ``held_room`` and
-    is pruned, so readers must check each record. This makes removal free. A typical session with
-    one instance also needs only 88 bytes for the list, compared with 290 for a dict.
+    The list may contain stale entries, so readers must check each instance's record. Entries are
+    pruned only when the list grows longer than ``held_room``, so removing an instance costs nothing
+    here. A list is also compact: for a session with one instance it needs 88 bytes, while a dict
+    needs 290.
     """
     held_room: int
 
@@ -122,7 +131,8 @@ class SessionTable:
     def of_node(self, node: str) -> Iterator[Session]:
         """Yield the sessions that are attached to a node.
 
-        Each shard is copied when it is reached, so the table may change during the iteration.
+        The table may be modified during the iteration, because each shard is copied before its
+        sessions are yielded.
         """
         for number, of_node in enumerate(self._by_node.get(node, ())):
             shard = self.shards[number]
@@ -147,9 +157,10 @@ def held_by(session: Session, services: ServiceTable) -> list[Record]:
 
 
 def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Row]:
-    """Return the encoded records of a session's instances, without decoding them.
+    """Return the encoded records of a session's instances.
 
-    The result may include false positives that contain the session id in another field.
+    This function searches the raw bytes for the session id, so the result may include unrelated
+    records that contain the id in another field.
     """
     names, packed_id = iter(session.held), pack(session.id)
     found: dict[InstanceKey, Row] = {}

@@ -14,7 +14,10 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name that the joining node must have, or "" to allow any name."""
     until_ms: int
     node_key: bytes = b""
-    """The key of the node that used the invite, stored so that the same node can retry."""
+    """The public key of the node that used the invite.
+
+    The key is stored so that this node, but no other, can use the invite again to retry.
+    """
 
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -29,22 +32,28 @@ class _HasKey(Protocol):
 
 
 class Trust(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's trust state. It is small and rarely changes, so each change creates a copy."""
+    """The cluster's trust state: secret fingerprints, invites and node keys.
+
+    The struct is immutable. It is small and rarely changes, so copying it for each change is cheap.
+    """
 
     fingerprint: str = ""
     """The fingerprint of the current cluster secret.
 
-    It is empty if the cluster has no secret or still uses the secret that it was created with.
+    The fingerprint is empty if the cluster has no secret or still uses its original secret.
     """
     previous: str = ""
     """The previous fingerprint while a secret rotation is in progress."""
     is_secured: bool = False
-    """Selects the security mode while grants are not enforced: "mixed" if True, else "open"."""
+    """True if the security mode is "mixed", and False if it is "open".
+
+    The flag is ignored in "enforced" mode.
+    """
     is_reopened: bool = False
     invites: dict[bytes, Invite] = {}
     admitted: dict[bytes, AdmittedNode] = {}
     dismissed: dict[bytes, int] = {}
-    """Maps the key of each removed node to the configuration epoch in which it was removed."""
+    """A map from each removed node's key to the configuration epoch of the removal."""
 
     def key_of(self, nid: int, members: Mapping[int, _HasKey]) -> bytes:
         """Return the key hash that is recorded for a node, or b"" if there is none yet."""

@@ -37,16 +37,22 @@ if TYPE_CHECKING:
     import grpc
 
 CALL_S: Final = 2.0
-"""The timeout for one attempt. It is below etcd's own 7 s timeout, so failover starts sooner."""
+"""The timeout for one attempt of an etcd call.
+
+The value is below etcd's own 7 s timeout, so that the client switches to another endpoint sooner.
+"""
 READ_S: Final = 5.0
-"""The time limit for retrying an idempotent call, which allows for two timed-out attempts."""
+"""The total time for which an idempotent call is retried.
+
+The value leaves time for another attempt after two attempts have timed out.
+"""
 RETRY_S: Final = 0.05
-"""The pause between attempts, which prevents a busy loop when connections fail immediately."""
+"""The delay between attempts. Without a delay, immediate failures would cause a busy loop."""
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
-    # etcd disconnects clients that ping more often than every 5 s.
+    # Ping every 10 s, because etcd disconnects clients that ping more often than every 5 s.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
@@ -57,19 +63,25 @@ _OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
 )
 _NEEDS_LEADER: Final = ("hasleader", "true")
-"""gRPC metadata that makes an etcd member reject calls and watches while it has no leader.
+"""The gRPC metadata that tells an etcd member to reject requests while it has no leader.
 
-Without it, those requests would hang.
+Without this metadata, calls and watches would hang until a leader is elected.
 """
 
 _READ_AHEAD: Final = 64
-"""The number of watch messages to buffer, which bounds memory if the event loop falls behind."""
+"""The maximum number of watch messages to buffer.
+
+The limit bounds memory use if messages arrive faster than the event loop processes them.
+"""
 
 _Metadata = tuple[tuple[str, str], ...]
 
 
 def load_grpc() -> None:
-    """Import grpcio on demand, because it is an optional dependency and slow to import."""
+    """Import grpcio, or raise ``Invalid`` if it is not installed.
+
+    The import is deferred because grpcio is an optional dependency and slow to load.
+    """
     try:
         import_module("grpc")
     except ImportError:
@@ -101,7 +113,7 @@ class EtcdClient:
         self._token = ""
         self.read_s = READ_S
         self.cluster_id = 0
-        """The expected etcd cluster id. If it is 0, the first response sets it."""
+        """The expected etcd cluster id, or 0 to adopt the id from the first response."""
 
     @property
     def endpoint(self) -> str:
@@ -156,9 +168,9 @@ class EtcdClient:
         await self._call(rpc.REVOKE, rpc.lease_request(lease))
 
     async def keep_alive(self, lease: int) -> bool:
-        """Renew a lease. Return False if it has already expired."""
-        # LeaseKeepAlive is a streaming RPC. A stream with one message in each direction has the
-        # same wire format as a unary call, so it can be sent as one.
+        """Renew a lease. Return False if the lease has already expired."""
+        # LeaseKeepAlive is a streaming RPC, but we invoke it as a unary call. This works because a
+        # stream with one message in each direction has the same wire format as a unary call.
         _, ttl_s = rpc.parse_lease(await self._call(rpc.KEEP_ALIVE, rpc.lease_request(lease)))
         return ttl_s > 0
 
@@ -171,7 +183,7 @@ class EtcdClient:
         return rpc.parse_alarms(await self._call_with_retries(rpc.ALARM, b""))
 
     async def watch(self, request: bytes) -> AsyncIterator[rpc.WatchResponse]:
-        """Yield the responses of a watch until it fails. The stream never ends normally.
+        """Start a watch and yield its responses until an error occurs.
 
         Raise ``Compacted`` if etcd no longer has the start revision.
         """
@@ -236,7 +248,10 @@ class EtcdClient:
         return self._token
 
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
-        """Return True if etcd rejected the token, and discard it so that a new one is fetched."""
+        """Return True if the call failed because etcd rejected the auth token.
+
+        A rejected token is also discarded, so that the next call fetches a new token.
+        """
         message = call.details() or ""
         is_refused = "invalid auth token" in message or "auth store is old" in message
         if is_refused and self._token == token:
@@ -246,7 +261,10 @@ class EtcdClient:
     async def _attempt(
         self, number: int, method: str, request: bytes, token: str
     ) -> "tuple[grpc.Call, bytes]":
-        """Run a call to completion and return it with its response, which is empty on failure."""
+        """Make one gRPC call, and return the finished call object and the response.
+
+        The response is empty if the call failed.
+        """
         to_call: grpc.UnaryUnaryMultiCallable[bytes, bytes]
         to_call = self._channel(number).unary_unary(method)
         call = to_call.future(request, timeout=CALL_S, metadata=_metadata(token))
@@ -254,7 +272,8 @@ class EtcdClient:
         ended = asyncio.Event()
 
         def notify(_: object) -> None:
-            # RuntimeError means that the event loop is closed, in which case no task is waiting.
+            # Ignore the RuntimeError that a closed event loop raises. No task is waiting for the
+            # result in that case.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(ended.set)
 
@@ -280,10 +299,10 @@ class EtcdClient:
         return channel
 
     def _fail_over(self, number: int) -> None:
-        """Switch to the next endpoint and abort all calls to the failed one.
+        """Switch to the next endpoint, and abort all calls to the failed endpoint.
 
-        Otherwise a watch on an unresponsive endpoint would hang for 15 s, until the keepalive
-        timeout.
+        If the calls were not aborted, a watch on an unresponsive endpoint would hang for 15 s,
+        until the keepalive timeout.
         """
         if self._current == number:
             self._current = (number + 1) % len(self._targets)
@@ -305,7 +324,10 @@ class EtcdClient:
             )
 
     def _translate_error(self, call: "grpc.Call", number: int) -> WaypostError:
-        """Convert a failed call to a Waypost error, failing over if the endpoint may be down."""
+        """Return the Waypost error for a failed gRPC call.
+
+        If the failure suggests that the endpoint is down, also switch to the next endpoint.
+        """
         code = call.code().name
         message = call.details() or code
         where = self._shown(number)
@@ -345,7 +367,10 @@ _REMEDY: Final = (
 
 
 async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
-    """Yield a call's streamed messages, which a dedicated thread reads into a bounded buffer."""
+    """Yield the messages of a streaming gRPC call.
+
+    Reading from the call blocks, so a separate thread reads the messages into a bounded buffer.
+    """
     import grpc
 
     loop = asyncio.get_running_loop()
@@ -353,8 +378,7 @@ async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
     room = threading.Semaphore(_READ_AHEAD)
 
     def read() -> None:
-        # RuntimeError means that the event loop is closed, in which case the thread can simply
-        # exit.
+        # A closed event loop raises RuntimeError. In that case, let the thread exit silently.
         with contextlib.suppress(RuntimeError):
             try:
                 for message in call:

@@ -52,7 +52,11 @@ class ResponseHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class RangeResponse(msgspec.Struct, frozen=True):
-    """The keys in a range, at the requested revision or else at ``header.revision``."""
+    """The response to a range request.
+
+    The keys are read at the requested revision, or at ``header.revision`` if no revision was
+    requested.
+    """
 
     header: ResponseHeader
     kvs: list[KeyValue]
@@ -65,7 +69,7 @@ class RangeResponse(msgspec.Struct, frozen=True):
 
 
 class TxnResponse(msgspec.Struct, frozen=True):
-    """Whether a transaction's comparisons succeeded, and the results of the reads that ran."""
+    """The response to a transaction: whether its comparisons succeeded, and its read results."""
 
     header: ResponseHeader
     succeeded: bool
@@ -80,12 +84,18 @@ class Event(msgspec.Struct, frozen=True, gc=False):
 
 
 class WatchResponse(msgspec.Struct, frozen=True):
-    """An ordered batch of events. One revision's events are never split across responses."""
+    """An ordered batch of watch events.
+
+    etcd always sends all events of a revision in the same response.
+    """
 
     header: ResponseHeader
     canceled: bool
     compact_revision: int
-    """The compaction revision if the watch's start revision was compacted, and otherwise 0."""
+    """The revision up to which etcd has compacted its history.
+
+    The value is 0 unless the watch failed because its start revision was compacted.
+    """
     cancel_reason: str
     events: list[Event]
 
@@ -99,7 +109,10 @@ def version_is(key: bytes, version: int) -> bytes:
 
 
 def created_at(key: bytes, revision: int) -> bytes:
-    """Encode a comparison of the key's create revision, which is 0 for a missing key."""
+    """Encode a comparison that succeeds if the key was created at ``revision``.
+
+    A revision of 0 matches a key that does not exist.
+    """
     return number(1, _EQUAL) + number(2, _CREATE) + octets(3, key) + chosen(5, revision)
 
 
@@ -109,7 +122,10 @@ def exists(key: bytes) -> bytes:
 
 
 def modified_at(key: bytes, revision: int) -> bytes:
-    """Encode a comparison of the key's mod revision, which is 0 for a missing key."""
+    """Encode a comparison that succeeds if the key was last modified at ``revision``.
+
+    A revision of 0 matches a key that does not exist.
+    """
     return number(1, _EQUAL) + number(2, _MOD) + octets(3, key) + chosen(6, revision)
 
 
@@ -180,7 +196,7 @@ def grant_request(ttl_s: int) -> bytes:
 
 
 def lease_request(lease: int) -> bytes:
-    """Encode a request to revoke or renew a lease. Both have the same format."""
+    """Encode a request to revoke or renew a lease. Both requests have the same format."""
     return number(1, lease)
 
 

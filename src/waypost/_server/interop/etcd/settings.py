@@ -11,7 +11,10 @@ class EtcdSettings(msgspec.Struct, frozen=True, kw_only=True):
     prefix: str = "/waypost"
     """The prefix of all keys. Registries that share an etcd cluster need different prefixes."""
     ca: str = ""
-    """The path of the CA bundle that verifies etcd. If empty, gRPC's default roots are used."""
+    """The path of the CA bundle used to verify etcd's certificate.
+
+    If the path is empty, gRPC's default root certificates are used.
+    """
     cert: str = ""
     key: str = ""
     """The path of the private key for ``cert``, the client certificate for mutual TLS."""

@@ -64,15 +64,18 @@ TEXTS: Final = (
 """Optional string fields that are stored and returned unchanged."""
 PREFIX: Final = "eureka."
 SECURE: Final = "secure"
-"""The name of the port under which an instance's enabled TLS port is stored."""
+"""The key in ``Instance.ports`` that holds Eureka's secure (TLS) port, if the port is enabled."""
 _HOST: Final = PREFIX + "hostName"
-"""The metadata key for the hostname. Its presence marks an instance registered through Eureka."""
+"""The metadata key for the hostname.
+
+Only instances that were registered through the Eureka API have this key.
+"""
 _PORT: Final = PREFIX + "port"
 _SECURE_PORT: Final = PREFIX + "securePort"
 _NO_PORT: Final = PREFIX + "noPort"
-"""The metadata key that lists the ports that were enabled but had the number 0.
+"""The metadata key that records which ports a client enabled with the port number 0.
 
-Its value contains ``port``, ``securePort`` or both.
+The value is a comma-separated list that contains ``port``, ``securePort`` or both.
 """
 _COUNTRY: Final = PREFIX + "countryId"
 _RENEWAL: Final = PREFIX + "renewalIntervalInSecs"
@@ -83,7 +86,10 @@ _CENTER_NAME: Final = PREFIX + "dataCenterInfo.name"
 _CENTER_CLASS: Final = PREFIX + "dataCenterInfo.class"
 _CENTER_META: Final = PREFIX + "dataCenterInfo.metadata."
 _META: Final = PREFIX + "metadata."
-"""The prefix for client metadata keys that start with ``eureka.``, to avoid collisions."""
+"""The prefix that is added to a client's metadata keys if they start with ``eureka.``.
+
+The prefix prevents collisions with the keys that Waypost itself stores.
+"""
 _AVAILABILITY_ZONE: Final = "availability-zone"
 _HEALTHS: Final[dict[Status, Health]] = {
     "UP": "passing",
@@ -100,7 +106,10 @@ _STATUSES: Final[dict[Health, Status]] = {
     "draining": "OUT_OF_SERVICE",
 }
 _LEASES: Final = 2
-"""The factor by which Eureka's effective lease exceeds the declared one. See ``ttl_ms_of``."""
+"""The factor by which Eureka multiplies the lease duration that a client requests.
+
+See ``ttl_ms_of``.
+"""
 _DURATION_S_MAX: Final = 2**31 - 1
 """The longest lease duration that fits in Eureka's 32-bit field, about 68 years."""
 _OVERRIDE: Final = "override: "
@@ -144,7 +153,7 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     duration_s: int = DURATION_S
     metadata: dict[str, str] = {}
     texts: dict[str, str] = {}
-    """The values of the ``TEXTS`` fields that are set, by name."""
+    """The optional string fields (see ``TEXTS``) that the instance has, keyed by field name."""
     is_coordinating: bool = False
     dirty_ms: int = 0
     """The time of the last change according to the client's clock, or 0 if not reported."""
@@ -282,7 +291,10 @@ def _pairs(fields: Fields, name: str) -> dict[str, str]:
 
 
 def _text(fields: Mapping[str, object], name: str, within: str = "") -> str:
-    """Return a field as a string. Like Jackson, convert numbers and booleans to strings."""
+    """Return a field as a string.
+
+    Numbers and booleans are converted to strings, as in Jackson, the JSON library that Eureka uses.
+    """
     value = fields.get(name)
     match value:
         case None:
@@ -332,18 +344,18 @@ def _port(fields: Fields, name: str, default: Port) -> Port:
 
 
 def health_of(status: Status) -> tuple[Health, str]:
-    """Return the health and reason for a status that an instance reports itself."""
+    """Convert an instance's self-reported Eureka status to a Waypost health and reason."""
     why = {"UNKNOWN": WHY_UNKNOWN, "OUT_OF_SERVICE": WHY_OWN_DRAIN}.get(status, "")
     return _HEALTHS[status], why
 
 
 def overriding(status: Status) -> tuple[Health, str]:
-    """Return the health and reason for a status override."""
+    """Convert a Eureka status override to a Waypost health and reason."""
     return _HEALTHS[status], WHY_UNKNOWN if status == "UNKNOWN" else _OVERRIDE + status
 
 
 def overridden(status: Status, override: Status) -> tuple[Health, str]:
-    """Return the health and reason that result from an instance's status and its override."""
+    """Combine an instance's Eureka status and status override into a health and reason."""
     if override == "UNKNOWN":
         return health_of(status)
     health, why = overriding(override)
@@ -376,7 +388,10 @@ def status_of(record: Record, *, is_resolvable: bool) -> Status:
 
 
 def instance_of(info: InstanceInfo) -> Instance:
-    """Build the instance to register, or raise ``Invalid`` if a field is invalid."""
+    """Convert a Eureka instance to a Waypost instance.
+
+    Raise ``Invalid`` if a field is invalid.
+    """
     port, ports = _ports_in(info)
     zone = info.metadata.get("zone", "")
     if not zone and info.data_center.name == AMAZON:
@@ -435,17 +450,18 @@ def _by_name(info: InstanceInfo) -> tuple[tuple[str, Port], ...]:
 
 
 def own_meta(metadata: dict[str, str]) -> dict[str, str]:
-    """Escape the keys of a client's metadata that could collide with the ``eureka.`` keys."""
+    """Return a client's metadata, escaping any keys that use the reserved ``eureka.`` prefix."""
     return {
         (_META + key if key.startswith(PREFIX) else key): value for key, value in metadata.items()
     }
 
 
 def ttl_ms_of(info: InstanceInfo) -> int:
-    """Return the lease in milliseconds. As in Eureka, it is twice the declared duration.
+    """Return an instance's lease duration in milliseconds.
 
-    Clients whose heartbeat interval equals their lease duration depend on this quirk of
-    ``com.netflix.eureka.lease.Lease.isExpired``.
+    The result is twice the duration that the client requested, which reproduces a quirk of
+    ``com.netflix.eureka.lease.Lease.isExpired``. Without the doubling, a client whose heartbeat
+    interval equals its lease duration would expire between heartbeats.
     """
     return _LEASES * 1000 * min(info.duration_s, _DURATION_S_MAX)
 
@@ -461,7 +477,10 @@ def dirty_ms_of(record: Record) -> int:
 def info_of_record(
     record: Record, *, status: Status, override: Status, ttl_ms: int
 ) -> InstanceInfo:
-    """Convert a record to Eureka's model. ``ttl_ms`` is its lease, or 0 if it has none."""
+    """Convert a Waypost record to a Eureka instance.
+
+    ``ttl_ms`` is the instance's lease duration, or 0 if the instance has no lease.
+    """
     instance = record.instance
     duration_s = -(-ttl_ms // 1000)  # Round up to whole seconds.
     if _HOST not in instance.meta:
@@ -502,7 +521,7 @@ def _within(meta: dict[str, str], prefix: str) -> dict[str, str]:
 
 
 def _stored_number(meta: dict[str, str], key: str, default: int) -> int:
-    """Read an integer from the metadata, or ``default`` if it is missing or was corrupted."""
+    """Return an integer from the metadata, or ``default`` if the value is missing or invalid."""
     text = meta.get(key, "")
     return int(text) if text.isascii() and text.isdigit() else default
 
@@ -523,7 +542,7 @@ def _ports_out(instance: Instance) -> tuple[Port, Port]:
 def _info_of_foreign_record(
     record: Record, status: Status, override: Status, duration_s: int
 ) -> InstanceInfo:
-    """Convert an instance that was registered through another API."""
+    """Build a Eureka instance for a record that was not registered through the Eureka API."""
     instance = record.instance
     app = app_of(instance.service)
     secure = instance.ports.get(SECURE) or instance.ports.get("https")

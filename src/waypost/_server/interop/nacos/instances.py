@@ -66,7 +66,11 @@ class ListedHost(Host, frozen=True, rename="camel", gc=False):
 
 
 def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, int]:
-    """Return a host's heartbeat interval, suspect timeout and removal timeout."""
+    """Return a Nacos instance's heartbeat interval, unhealthy timeout and removal timeout.
+
+    The values are in milliseconds. They are read from the metadata, with Nacos's defaults as a
+    fallback.
+    """
 
     def setting(key: str, default: int) -> int:
         text = (metadata or {}).get(f"preserved.{key}") or ""
@@ -78,7 +82,10 @@ def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, in
 
 
 def id_of(name: NacosName, host: Host) -> InstanceId:
-    """Return a host's instance id, derived from its service, address and cluster as in Nacos."""
+    """Return the Waypost id for a Nacos instance.
+
+    As in Nacos, the id is derived from the service name, address and cluster.
+    """
     text = f"{host.ip}:{host.port}:{host.cluster_name or DEFAULT_CLUSTER}"
     if not _READABLE_ID.fullmatch(text):
         text = sha256(text.encode()).hexdigest()[:24]
@@ -94,7 +101,9 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     for key, value in (host.metadata or {}).items():
         if key and value is not None and key not in _RESERVED_KEYS:
             meta[key] = value
-    if service == name.plain:  # Preserve the name's original case for the other APIs.
+    # ``name.plain`` is lowercase. Register the original spelling instead, so that the other APIs
+    # display it.
+    if service == name.plain:
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
     zone = "" if host.cluster_name == DEFAULT_CLUSTER else host.cluster_name or ""
     return validate_instance(
@@ -103,7 +112,7 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
 
 
 def health_of(host: Host) -> tuple[Health, str]:
-    """Return the health and reason that correspond to a host's flags."""
+    """Convert a Nacos instance's ``enabled`` and ``healthy`` flags to a health and reason."""
     if not host.enabled:
         return "draining", WHY_DISABLED
     return ("passing", "") if host.healthy else ("critical", WHY_UNHEALTHY)
@@ -118,7 +127,7 @@ def is_ephemeral(record: Record) -> bool:
 
 
 def host_of(name: NacosName, record: Record) -> ListedHost:
-    """Convert a record from any API to a Nacos host."""
+    """Convert a Waypost record to a Nacos instance, regardless of which API registered it."""
     instance = record.instance
     cluster = instance.zone or DEFAULT_CLUSTER
     beat_ms, suspect_ms, delete_ms = timeouts_ms(instance.meta)

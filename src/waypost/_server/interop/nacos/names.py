@@ -26,7 +26,10 @@ NAME_KEYS: Final = frozenset((NAMESPACE_KEY, GROUP_KEY, NACOS_NAME_KEY, NACOS_AL
 
 _DIGEST_CHARS: Final = 8
 _STEM_CHARS: Final = 63 - 1 - _DIGEST_CHARS
-"""The length of a hashed name's readable part, so that the whole name fits in a DNS label."""
+"""The maximum length of the readable part of a hashed service name.
+
+Together with a hyphen and the hash, this part must fit in a 63-character DNS label.
+"""
 _LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _DNS_NAME: Final = re.compile(r"(?=.{,200}$)[^\W_][\w-]{,62}(?:\.[\w-]{1,63})*", re.ASCII)
 
@@ -39,12 +42,15 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     name: str
     digest: str
     plain: ServiceName
-    """The Waypost service name without a hash suffix, or "" if this Nacos name has no such form."""
+    """The Waypost service name without a hash suffix.
+
+    The value is "" if the Nacos name is not DNS-compatible or is not in the default group.
+    """
     hashed: ServiceName
     services: tuple[ServiceName, ...]
-    """The Waypost services that may contain instances of this Nacos service.
+    """The Waypost services to search for instances of this Nacos service.
 
-    These include instances that were registered through other APIs.
+    These services may also contain instances that were registered through other APIs.
     """
 
     @property
@@ -61,7 +67,10 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
         return meta
 
     def includes(self, instance: Instance) -> bool:
-        """Return True if an instance of one of ``services`` belongs to this Nacos name."""
+        """Return True if the instance belongs to this Nacos service.
+
+        The instance must come from one of the Waypost services in ``services``.
+        """
         meta = instance.meta
         if self.plain and self.plain not in (instance.service, meta.get(NACOS_ALIAS_KEY)):
             # Do not trust the Nacos name in the metadata alone. Otherwise, a client that may only
@@ -83,8 +92,8 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     if _LABEL.fullmatch(namespace):
         hashed = f"{prefix}{_stem(name)}-{digest}"
-    # The namespace is not a valid DNS label, so hash it. It cannot be omitted, because grants for
-    # the public namespace would then cover the service.
+    # The namespace is not a valid DNS label, so use its hash as the prefix. Without a prefix, the
+    # service would be accessible to clients that have permission for the public namespace.
     else:
         hashed = f"{_stem(namespace)}-{_digest(namespace)}/{_stem(name)}-{digest}"
     if group != DEFAULT_GROUP:
@@ -123,7 +132,7 @@ def name_of(instance: Instance) -> NacosName | None:
 
 
 def read_part(field: str, text: str | None, chars_max: int) -> str:
-    """Validate and return one part of a name, or raise ``Invalid``."""
+    """Validate and return a Nacos namespace, group or service name, or raise ``Invalid``."""
     if not text or len(text) > chars_max or "@@" in text or not text.isprintable():
         raise Invalid(
             f"{(text or '')[:80]!r} is not a valid {field}. Use 1 to {chars_max} printable "
