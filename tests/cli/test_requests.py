@@ -144,7 +144,7 @@ def test_a_drain_that_not_everybody_has_seen_is_5(
 
     assert done.code == 5
     assert done.json["unseen"] == 1
-    assert "did not confirm within 0.3 s" in done.err
+    assert "did not confirm the drain within 0.3 s" in done.err
 
 
 def test_draining_an_unknown_instance_fails(world: World, server: str) -> None:

@@ -88,12 +88,12 @@ async def _compare(ago_ms: int, server: str) -> int:
         if member.role != "away":
             addresses = [member.address] if member.address else registry.addresses
             node = connection_text(registry.token, addresses, registry.fingerprint)
-            # The response is not needed. The request forces the node to apply all committed log
-            # entries, so that its audit log is up to date.
+            # Send a request only for its side effect: the node applies all committed log entries
+            # before it responds, which brings its audit log up to date.
             await request_access(node, wire.AccessRequest("list"))
             trails[member.name] = await _digests(node, ago_ms)
     # Each node is queried at a slightly different time, so the logs can start at different
-    # revisions. Compare only the range that they have in common.
+    # revisions. Compare only the revisions that all logs cover.
     first = max(min(trail, default=0) for trail in trails.values())
     differing: dict[str, list[int]] = {name: [] for name in trails}
     for revision in sorted(

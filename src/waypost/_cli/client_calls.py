@@ -34,8 +34,8 @@ def client_command(what: str) -> Callable[[Callable[..., Work]], Callable[..., i
     """Return a decorator that turns a coroutine function into a command callback.
 
     The function receives a connected ``waypost.Registry`` as its first argument. ``what`` describes
-    the action for error messages. It completes the sentence "Cannot ..." and can refer to the
-    command's arguments in braces.
+    the action for error messages of the form "Cannot <what>". It is a format string that may refer
+    to the command's arguments, as in "resolve {name}".
     """
 
     def decorate(use: Callable[..., Work]) -> Callable[..., int | None]:
@@ -63,7 +63,10 @@ async def _connected(
 
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
-    """Return a hint for an unknown service or instance, such as a similar name, or "" if none."""
+    """Return a hint to append to an "unknown service" or "unknown instance" error.
+
+    The hint suggests a similar name or another site. Return "" if there is nothing to suggest.
+    """
     if instance_id and core_of(registry).site_names:
         for record in (await registry.resolve(service, health="any")).records:
             if record.site and record.instance.id == instance_id:
@@ -87,11 +90,15 @@ def run(work: Work, what: str, server: str) -> int | None:
     except WaypostError as error:
         return report_failure(error, what, server)
     except BrokenPipeError:
-        return PIPE_CLOSED  # The reader, such as `head`, closed the pipe.
+        # The process that was reading our output, such as `head`, has closed the pipe.
+        return PIPE_CLOSED
 
 
 def shown_server(server: str) -> str:
-    """Return the addresses in a --server value, reading them from the file if it is ``@path``."""
+    """Return the registry addresses from a --server value for display, without the token.
+
+    If the value has the form ``@path``, the addresses are read from that file.
+    """
     if server.startswith("@"):
         with suppress(WaypostError):
             return ",".join(map(str, parse_connection_string(server).addresses))
@@ -134,7 +141,7 @@ def log_warnings() -> None:
 
 
 def log_events() -> None:
-    """Also log informational events, such as disconnects and reconnects."""
+    """Enable logging of informational events, such as disconnects and reconnects."""
     import logging
 
     logging.getLogger("waypost").setLevel(logging.INFO)

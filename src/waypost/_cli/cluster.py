@@ -75,9 +75,9 @@ def secret() -> None:
 def invite(name: str, server: str) -> int | None:
     """Create an invite for a new node.
 
-    Pass the invite to 'waypost serve --join'. It can be used once and expires after an hour. If you
-    specify NAME, only a node with that name can use it. Protect an unused invite like an admin
-    token.
+    Pass the invite to 'waypost serve --join'. An invite can be used once and expires after an hour.
+    If you specify NAME, only a node with that name can use the invite. Keep an unused invite as
+    secret as an admin token.
     """
     if name:
         validate_member_name(name)

@@ -36,52 +36,75 @@ from waypost._server.transport.operator_socket import (
 from waypost.errors import Unauthenticated, WaypostError
 
 FSYNC_GOOD_MS: Final = 10.0
-"""The highest p99 fsync latency that is rated good. etcd recommends the same limit."""
+"""The highest p99 fsync latency that is still rated "good". etcd recommends the same limit."""
 FSYNC_BAD_MS: Final = 150.0
-"""The median fsync latency above which leadership is unstable. It equals the election timeout."""
+"""The median fsync latency above which a disk is rated "bad".
+
+The value equals the election timeout, so a slower disk causes frequent leader elections.
+"""
 FSYNCS: Final = 100
 """The number of fsync calls to time. At least 100 samples are needed for a 99th percentile."""
 FSYNC_BYTES: Final = 4096
-"""The size of each test write. One page is about the size of a small log append."""
+"""The size of each test write, which is about the size of a small append to the log."""
 STALL_GOOD_MS: Final = 50.0
-"""The longest scheduling delay that is rated good, which is a third of the election timeout.
+"""The longest scheduling delay that is still rated "good".
 
-With longer delays, a leader occasionally misses heartbeats and loses its leadership.
+The value is a third of the election timeout. With longer delays, a leader occasionally sends its
+heartbeats too late and loses its leadership.
 """
 FREE_BAD: Final = 256 << 20
-"""Free space below this size is rated bad. It is enough for only 16 log segments."""
-FREE_POOR: Final = 2 << 30
-"""Free space below this size is rated poor, to warn well before the disk is full."""
-FILES_BAD: Final = 1_024
-"""An open-file limit below the traditional Linux default is rated bad."""
-FILES_POOR: Final = 65_536
-"""The recommended open-file limit. Each client connection uses one file descriptor."""
-TIMEOUT_S: Final = 2.0
-"""The timeout for querying a member.
+"""The amount of free disk space below which a disk is rated "bad".
 
-It is short so that an unreachable member does not delay the report.
+This much space holds only 16 log segment files.
+"""
+FREE_POOR: Final = 2 << 30
+"""The amount of free disk space below which a disk is rated "poor".
+
+The threshold is high enough to warn the operator well before the disk is full.
+"""
+FILES_BAD: Final = 1_024
+"""The open-file limit below which a system is rated "bad".
+
+The value is the traditional Linux default.
+"""
+FILES_POOR: Final = 65_536
+"""The recommended open-file limit.
+
+The limit must be high, because each client connection uses one file descriptor.
+"""
+TIMEOUT_S: Final = 2.0
+"""The timeout for querying a cluster member.
+
+The timeout is short so that an unreachable member does not hold up the report.
 """
 SLOW_MS: Final = 50.0
-"""The longest round-trip time that is rated good, which is a third of the election timeout.
+"""The longest round-trip time to a member that is still rated "good".
 
-With more latency, heartbeats may arrive too late.
+The value is a third of the election timeout. With a higher latency, heartbeats may arrive too late
+to prevent an election.
 """
 CONTACT_TIMEOUT_MS: Final = 2_000
-"""How long a node may go without contact with a peer before this is reported as a problem.
+"""How long a node may go without contact with a peer before a problem is reported.
 
-This time spans many heartbeats.
+The timeout is many heartbeat intervals long, so a few lost heartbeats do not trigger a report.
 """
 CLOCK_POOR_S: Final = 60
-"""Clock skew above this limit is rated poor, because audit timestamps become misleading."""
-CLOCK_BAD_S: Final = 86_400
-"""Clock skew above this limit is rated bad.
+"""The clock skew above which a member is rated "poor".
 
-HTTPS certificates are backdated by one day, so a clock that is further behind rejects them as not
-yet valid.
+A larger skew makes the timestamps in the audit log misleading.
+"""
+CLOCK_BAD_S: Final = 86_400
+"""The clock skew above which a member is rated "bad".
+
+HTTPS certificates are backdated by one day. A machine whose clock is more than a day behind rejects
+a new certificate as not yet valid.
 """
 _NAPS: Final = 50
 _NAP_S: Final = 0.005
-"""The length of each test sleep. The whole scheduling check takes about a quarter of a second."""
+"""The duration of each sleep in the test that measures scheduling delays.
+
+With this duration, the whole test takes about a quarter of a second.
+"""
 _VOLATILE: Final = ("tmpfs", "ramfs")
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
 
@@ -193,10 +216,14 @@ def check_clock() -> list[Finding]:
 
 
 def check_files() -> Finding:
-    """Check the hard open-file limit, because a node raises its soft limit to that value."""
+    """Check that the hard limit on open files is high enough.
+
+    The soft limit does not matter, because a node raises its soft limit to the hard limit at
+    startup.
+    """
     try:
         import resource
-    except ImportError:  # Windows
+    except ImportError:  # Windows has no resource module.
         return Finding("open files", "note", "This system does not report an open-file limit.")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most == resource.RLIM_INFINITY:
@@ -213,7 +240,7 @@ def check_files() -> Finding:
 
 
 def check_port(name: str, port: int) -> Finding:
-    """Check that a port is free, and identify the process that is using it if not."""
+    """Check that a port is free. If the port is in use, report which process is using it."""
     error = bind_error("127.0.0.1", port)
     if error is None:
         return Finding(name, "good", f"Port {port} is free.")
@@ -344,7 +371,7 @@ def check_data(directory: Path) -> Finding:
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """The responses of one member, or the reason why it could not be queried."""
+    """The status of one cluster member, or the reason why the member could not be queried."""
 
     name: str
     address: str
@@ -368,7 +395,7 @@ def parse_members(text: str) -> dict[str, Address]:
 async def check_members(
     members: dict[str, Address], registry: ConnectionString | None = None
 ) -> list[Finding]:
-    """Check the given members and any other members that they report."""
+    """Check the given cluster members, and any further members found in their member lists."""
     seen = await asyncio.gather(
         *(look(name, address, registry) for name, address in members.items())
     )
@@ -414,7 +441,9 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
                 body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
                 cluster = wire.decode_cluster_state(body)
             except WaypostError:
-                cluster = None  # The node is standalone, or its cluster has no leader.
+                # No cluster status is available if the node is standalone or its cluster has no
+                # leader.
+                cluster = None
     except TimeoutError:
         return Seen(
             name, str(address), unready_reason=f"The node did not respond within {TIMEOUT_S:g} s."
@@ -429,7 +458,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
 async def _check_security(
     connection: Connection, status: NodeStatus, registry: ConnectionString | None
 ) -> list[Finding]:
-    """Check a member's clock and HTTPS certificate, and the token used to connect to it."""
+    """Check a member's clock skew and HTTPS certificate, and the validity of our token."""
     if status.mode == "open" and not status.https_port:
         return []
     found = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
@@ -442,7 +471,8 @@ async def _check_security(
     if status.https_port:
         own = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
         tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own)
-        # A user-supplied certificate may be issued for a name other than this address.
+        # Skip the host name check for a user-supplied certificate, which may be issued for a
+        # different name than the address that we connect to.
         tls.check_hostname = not status.has_users_certificate
         found.append(await _check_https(connection.address.host, status, tls))
     return found
@@ -503,7 +533,7 @@ def _judge_one(seen: Seen) -> Finding:
 
 
 def judge_together(seen: Sequence[Seen]) -> list[Finding]:
-    """Check that the members agree with each other, accept writes and can reach each other."""
+    """Check that the members report consistent state, accept writes and can reach each other."""
     up = {each.name: each.status for each in seen if each.status is not None}
     if not up:
         return []
@@ -537,7 +567,8 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
             Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
         )
     for name, status in up.items():
-        if not status.writable:  # Older versions do not report a reason, so one is supplied here.
+        # Older nodes do not report why they reject writes, so fall back to a generic message.
+        if not status.writable:
             unready_reason = status.unready_reason or f"Node {name} does not accept writes."
             remedy = (
                 "Make sure that the node can reach a majority of the members and has free "

@@ -37,7 +37,7 @@ async def deregister(registry: "waypost.Registry", name: str, instance_id: str) 
 )
 @client_command("drain {name}/{instance_id}")
 async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadline: float) -> int:
-    """Stop sending new traffic to an instance, and wait until all watching consumers confirm.
+    """Stop sending new traffic to an instance, and wait for consumers to confirm the drain.
 
     The command waits for clients of the native protocol, /api/v1/watch and xDS. It cannot wait for
     clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
@@ -45,7 +45,7 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
 
     \b
     Exit codes: 0 success, 1 unknown instance,
-    5 some consumers did not confirm before the deadline.
+    5 some consumers did not confirm the drain before the deadline.
     """
     drained = await registry.drain(name, instance_id, deadline)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen)
@@ -62,8 +62,8 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
     if not drained.unseen:
         return exits.OK
     warn(
-        f"{drained.unseen} of {drained.watchers} watchers did not confirm within {deadline:g} s. "
-        "They may still send traffic to the instance for a short time."
+        f"{drained.unseen} of {drained.watchers} watchers did not confirm the drain within "
+        f"{deadline:g} s. They may still send traffic to the instance for a short time."
     )
     return exits.NOT_AS_WANTED
 

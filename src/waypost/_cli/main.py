@@ -50,7 +50,10 @@ COMMANDS: Final = {
     "bench": "waypost._cli.bench.command:bench",
     "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
 }
-"""The import path of each subcommand. ``--help`` uses this order, with the basic commands first."""
+"""The import path of each subcommand.
+
+``--help`` lists the subcommands in this order, so the basic commands come first.
+"""
 SERVER_COMMANDS: Final = {
     "serve": "Run a registry node.",
     "snapshot": "Save, inspect and restore backups.",
@@ -62,7 +65,7 @@ SERVER_COMMANDS: Final = {
 _GC_YOUNG: Final = 50_000
 """The garbage collector's threshold for the youngest generation.
 
-It is high so that imports rarely trigger a collection.
+The threshold is high so that importing modules rarely triggers a collection.
 """
 _REMEDIES: Final = {
     errno.ENOENT: "Create the directory first, or use another path.",
@@ -103,7 +106,10 @@ class LazyCommands(click.Group):
 
 
 def _unavailable_command(name: str) -> click.Command:
-    """Build a command that accepts any arguments and fails with the install instructions."""
+    """Build a placeholder for a command that needs the missing ``waypost[server]`` extra.
+
+    The placeholder accepts any arguments and fails with installation instructions.
+    """
     return click.Command(
         name,
         callback=require_server,
@@ -139,9 +145,9 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
             # socket could reuse the file descriptor and receive output that was meant for the
             # stream.
             setattr(sys, stream, Path(os.devnull).open(mode))  # noqa: SIM115  (stays open until exit)
-    # Most commands spend their time on imports, which create no garbage, and then exit. Avoid
-    # garbage collection during the imports and at interpreter shutdown, because it would take a
-    # fifth of the run time.
+    # Most commands import their modules, do little work and exit, so they create almost no garbage.
+    # Avoid garbage collection during the imports and at interpreter shutdown, where it would take a
+    # fifth of the total run time.
     gc.set_threshold(_GC_YOUNG)
     code = run(command, name)
     gc.freeze()
@@ -158,11 +164,13 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
     """Run the command in ``sys.argv``, print any error as one line, and return the exit code."""
     try:
         code = command.main(prog_name=name, standalone_mode=False) or exits.OK
-        with contextlib.suppress(BrokenPipeError):  # The reader, such as `head`, has exited.
+        # Ignore the error if the process that was reading our output, such as `head`, has exited.
+        with contextlib.suppress(BrokenPipeError):
             sys.stdout.flush()
         return code
     except click.UsageError as error:
-        # Since click 8.2, a group without a subcommand raises an error that carries its help text.
+        # Since click 8.2, running a command group without a subcommand raises NoArgsIsHelpError.
+        # Print the help text that this error contains.
         if isinstance(error, getattr(click.exceptions, "NoArgsIsHelpError", ())):
             error.show()
             return exits.USAGE

@@ -16,7 +16,8 @@ from waypost.errors import Invalid, Unavailable, none_of
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-# Before click 8.2, Choice is not generic, and get_missing_message receives no context.
+# Choice cannot be subscripted at run time before click 8.2, so use Choice[str] only for type
+# checking.
 if TYPE_CHECKING:
     _Choice = click.Choice[str]
 else:
@@ -34,7 +35,7 @@ class Word(_Choice):
             self.fail(none_of(str(value), map(str, self.choices)), param, ctx)
 
     def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:  # noqa: ARG002
-        """List the valid choices on a single line."""
+        """Return the hint for a missing value, which lists the valid choices on a single line."""
         return f"Choose from {', '.join(self.choices)}."
 
 
@@ -90,8 +91,9 @@ def address_option(command: _F) -> _F:
 def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``--server``, ``--data-dir`` and ``--secret-file`` to a command.
 
-    The command receives a single ``server`` connection string. It contains an operator token if one
-    can be obtained from the node's Unix socket or from the cluster secret.
+    The three options are combined into one connection string, which the command receives as
+    ``server``. The connection string includes an operator token if the node's Unix socket or the
+    cluster secret can provide one.
     """
 
     @address_option

@@ -140,26 +140,26 @@ def print_line(*cells: "str | Text") -> None:
 
 
 def print_warning(unready_reason: str) -> None:
-    """Print a warning in red, unless it is empty."""
+    """Print ``unready_reason`` as a red warning. Do nothing if it is empty."""
     if unready_reason:
         click.secho(visible(unready_reason), fg="red", bold=True)
 
 
 def styled(text: str, style: str) -> "Text":
-    """Return the text with a rich style applied and its control characters escaped."""
+    """Return a styled ``rich.text.Text`` object, with control characters escaped."""
     from rich.text import Text
 
     return Text(visible(text), style)
 
 
 def health_text(record: Record) -> "Text":
-    """Return the record's health in color, marked as suspect if its connection was lost."""
+    """Return an instance's health as colored text, adding "(suspect)" for a suspect instance."""
     text = status_text(record.health)
     return text.append(" (suspect)", "red") if record.suspect else text
 
 
 def status_text(status: Health | CheckStatus) -> "Text":
-    """Return an instance health or check status in its color."""
+    """Return an instance's health or a check's status as colored text."""
     return styled(status, _STYLES[status])
 
 

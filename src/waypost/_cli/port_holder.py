@@ -18,7 +18,10 @@ _UDP: Final = ("udp", "udp6")
 _LOCAL, _STATE, _QUEUES, _INODE = 1, 3, 4, 9
 _LISTEN: Final = "0A"
 _COMMAND_CHARS_MAX: Final = 80
-"""The length at which a command line is truncated, to keep error messages readable."""
+"""The maximum length of a process's command line in an error message.
+
+Longer command lines are truncated to keep the message readable.
+"""
 
 
 class PortHolder(msgspec.Struct, frozen=True, gc=False):
@@ -32,7 +35,7 @@ class PortHolder(msgspec.Struct, frozen=True, gc=False):
 
 
 def bind_error(host: str, port: int, kind: int = socket.SOCK_STREAM) -> OSError | None:
-    """Try to bind to an address, and return the error, or None on success."""
+    """Try to bind a socket to an address. Return None on success, or the error on failure."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, kind) as trial:
         if kind == socket.SOCK_STREAM:
@@ -71,7 +74,7 @@ def _listening(port: int, proc: Path) -> list[list[str]]:
 
 
 def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    """Return the /proc/net rows that have this local port, split into fields."""
+    """Return the fields of each /proc/net row that describes a socket bound to ``port``."""
     found: list[list[str]] = []
     for table in tables:
         with contextlib.suppress(OSError):
@@ -81,7 +84,7 @@ def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
 
 
 def _holds(process: Path, targets: set[str]) -> bool:
-    with contextlib.suppress(OSError):  # The process has exited or belongs to another user.
+    with contextlib.suppress(OSError):  # Skip a process that has exited or belongs to another user.
         for descriptor in (process / "fd").iterdir():
             with contextlib.suppress(OSError):
                 if str(descriptor.readlink()) in targets:

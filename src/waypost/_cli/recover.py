@@ -80,8 +80,8 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
 def _confirm(question: str) -> bool:
     """Ask a yes/no question on stdout, and return True if the user answers yes.
 
-    ``click.confirm`` is not used because it may write the prompt to stderr, which could be
-    redirected.
+    This function avoids ``click.confirm``, which may write the prompt to stderr. The user would not
+    see that prompt if stderr were redirected.
     """
     print(f"{question} [y/N] ", end="", flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")

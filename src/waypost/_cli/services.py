@@ -13,7 +13,10 @@ from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import SiteStatus
 
 OUTPUT_CHARS: Final = 160
-"""The length at which check output is truncated in the table. The JSON output is complete."""
+"""The maximum length of a health check's output in the table.
+
+Longer output is truncated in the table, but not in JSON.
+"""
 
 
 @click.command()

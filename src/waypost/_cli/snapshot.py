@@ -29,9 +29,15 @@ if TYPE_CHECKING:
     )
 
 _READ_BYTES: Final = 1 << 18
-"""The download chunk size. It is large enough to make the overhead of each read negligible."""
+"""The number of bytes to read at a time when downloading a snapshot.
+
+Reads of this size have negligible per-call overhead.
+"""
 _HTTP_TIMEOUT_S: Final = 30.0
-"""The socket timeout. It gives the node time to prepare a large snapshot."""
+"""The socket timeout for downloading a snapshot over HTTP.
+
+The timeout is long, because the node may need time to prepare a large snapshot.
+"""
 _PROGRESS_EVERY_S: Final = 0.1
 """The minimum time between progress updates, to avoid flooding the terminal."""
 
@@ -55,7 +61,7 @@ def snapshot() -> None:
 @click.option(
     "--stale",
     is_flag=True,
-    help="Save the node's local state without confirming with a quorum that it is current.",
+    help="Save the node's local data, even if the data may be out of date.",
 )
 @json_option
 def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
@@ -102,7 +108,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
 
 
 def _is_by_http() -> bool:
-    """Return True if the HTTP address takes precedence over the other connection options."""
+    """Return True if the snapshot should be downloaded over HTTP, not the native protocol."""
     source = click.get_current_context().get_parameter_source
     given = click.core.ParameterSource.COMMANDLINE
     if source("http_address") is given:

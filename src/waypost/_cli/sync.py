@@ -21,12 +21,16 @@ if TYPE_CHECKING:
     from waypost._server.sync.reconciler import SyncStep
 
 HOLD: Final = "5m"
-"""The default for ``--hold``.
+"""The default value of ``--hold``.
 
-It gives providers time to register again after the source registry restarts.
+If the source registry restarts and loses its instances, five minutes is enough for the providers to
+register again.
 """
 ROWS_MAX: Final = 200
-"""The maximum number of table rows, to avoid flooding the terminal. JSON output is complete."""
+"""The maximum number of rows to print in a table.
+
+The limit avoids flooding the terminal. It does not apply to JSON output.
+"""
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 
@@ -56,7 +60,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
     type=duration,
     default=HOLD,
     show_default=True,
-    help="How long to retain the copies if most source instances disappear at the same time.",
+    help="How long to keep synced instances if most source instances disappear together.",
 )
 @click.option(
     "--dry-run", is_flag=True, help="Show the planned changes and exit without applying them."
@@ -116,8 +120,9 @@ def sync(
         return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
     if operation == "diff" or dry_run:
         steps = asyncio.run(work.differences())
-        # If the URL specifies the wrong data layout, none of the source's entries can be parsed and
-        # there are no differences. Do not report that case as being in sync.
+        # If the URL specifies the wrong data layout, none of the source's entries can be parsed, so
+        # no differences are found. Detect this case to avoid reporting that the registries are in
+        # sync.
         is_blind = source.unreadable and all(
             entry.source for each in source.services.values() for entry in each.values()
         )
@@ -137,7 +142,8 @@ async def run_until_stopped(work: "Sync") -> None:
     import asyncio
 
     def report(event: dict[str, object]) -> None:
-        with suppress(OSError):  # Drop the event rather than block on a slow reader.
+        # Drop the event if stdout is closed or full, so that a slow reader cannot block the sync.
+        with suppress(OSError):
             if not is_for_people() and select.select([], [sys.stdout], [], 0)[1]:
                 print_json(event)
 

@@ -16,8 +16,9 @@ import click
 _CONTROL_CHARACTERS: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
-"""Matches the characters that are unsafe to print: control characters, line separators,
-bidirectional controls and surrogates.
+"""A pattern that matches the characters that are unsafe to print.
+
+These are control characters, line separators, bidirectional controls and surrogates.
 """
 
 

@@ -35,7 +35,8 @@ _FILES: Final = re.compile(r"/|/console/[a-z_]+\.(js|css)")
 _TIMEOUT_S: Final = 30.0
 """The socket timeout for requests to the registry.
 
-An event stream sends a bookmark event every 10 s, so this allows for three intervals.
+An idle event stream still sends an event every 10 s, so the timeout does not close a healthy
+stream.
 """
 
 
@@ -127,7 +128,10 @@ class PageServer(ThreadingHTTPServer):
         self.key = secrets.token_urlsafe()
         self.key_by_code = {code: self.key}
         self.actions: dict[str, Callable[[], object]] = {}
-        """Local POST handlers by path. The demo uses them to let the console kill nodes."""
+        """The POST requests that the proxy handles itself, as a map from URL path to handler.
+
+        The demo uses these handlers to let the user kill nodes from the console.
+        """
 
 
 class _PageRequest(BaseHTTPRequestHandler):
@@ -138,7 +142,8 @@ class _PageRequest(BaseHTTPRequestHandler):
         elif self.path == "/key" and (key := page.key_by_code.pop(shown, "")):
             self._respond(200, key=key)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
-            self._pass_on(page)  # Static files contain no registry data and need no key.
+            # Serve static files without checking the key, because they contain no registry data.
+            self._pass_on(page)
         elif not secrets.compare_digest(shown.encode(), page.key.encode()):
             self._respond(401, detail="This link has already been used. Run 'waypost ui' again.")
         elif self.command == "POST" and self.path in page.actions:

@@ -26,7 +26,10 @@ from waypost._protocol.json_views import instance_view
 from waypost.model import Change, Record
 
 DEBOUNCE_S: Final = 0.2
-"""The delay before running ``--exec``, so that changes in quick succession cause a single run."""
+"""The delay between a change and running the ``--exec`` command.
+
+The delay ensures that the command runs only once for a burst of changes.
+"""
 _MARKS: Final = {
     "up": ("+ up     ", "green"),
     "changed": ("~ changed", "yellow"),
@@ -91,8 +94,8 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
         await watch.ready()
         log_events()
         taking = asyncio.ensure_future(watch.take())
-        # Let take() run once. It returns the initial instances immediately, or stays pending if
-        # there are none.
+        # Yield to the event loop once, so that take() can start. If the service has instances,
+        # take() returns them immediately. Otherwise, it stays pending.
         await asyncio.sleep(0)
         state: dict[tuple[str, str], Record] = {}
         if taking.done():
@@ -114,7 +117,7 @@ async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence
 def _when_unread() -> "asyncio.Future[int]":
     """Return a future that resolves to an exit code when the reader closes the stdout pipe.
 
-    Without it, ``waypost watch | head -1`` would keep running until the next change.
+    Without this future, ``waypost watch | head -1`` would keep running until the next change.
     """
     loop = asyncio.get_running_loop()
     unread: asyncio.Future[int] = loop.create_future()
@@ -191,9 +194,9 @@ class ChangeTable:
 
 
 class Hook:
-    """An output that runs a shell command with the current state on its standard input.
+    """An output that runs a shell command and passes the current instances on standard input.
 
-    Changes that arrive while the command is running trigger a single further run.
+    If changes arrive while the command is running, the command runs once more after it finishes.
     """
 
     def __init__(self, command: str, service: str) -> None:

@@ -91,8 +91,8 @@ def bootstrap_of(
 ) -> dict[str, Any]:
     """Build the bootstrap configuration for ``servers``, given as ``HOST:PORT[,HOST:PORT]``."""
     addresses = [_address(one.strip()) for one in servers.split(",")]
-    # With TLS, gRPC verifies the certificate against the target name. Several nodes therefore
-    # cannot be combined into one target.
+    # With TLS, list each node as a separate target. gRPC verifies the server's certificate against
+    # the target name, which would fail for a target that combines several addresses.
     groups = [[each] for each in addresses] if tls else [addresses]
     return {
         "xds_servers": [
@@ -123,7 +123,10 @@ def _address(text: str) -> tuple[str, int]:
 
 
 def _targets(addresses: list[tuple[str, int]]) -> list[str]:
-    """Format addresses as gRPC targets, merging them if all have the same IP version."""
+    """Format addresses as gRPC targets.
+
+    If all addresses are IPv4, or all are IPv6, they are combined into a single target.
+    """
     versions = {_version(host) for host, _ in addresses}
     shown = [join_host_port(host, port) for host, port in addresses]
     if len(shown) == 1 or len(versions) > 1 or 0 in versions:

@@ -39,7 +39,7 @@ from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
 SERVICES: Final = 100
-"""The number of services in the write benchmark, which gives about 100 instances each."""
+"""The number of services in the write benchmark. Each service gets about 100 instances."""
 INSTANCES: Final = 10_000
 """The number of distinct instance ids in the write benchmark.
 
@@ -70,7 +70,7 @@ def _measures(
 ) -> Callable[[Callable[..., Coroutine[Any, Any, Measured]]], Callable[..., int]]:
     """Return a decorator that turns a benchmark coroutine into a command.
 
-    ``connections`` and ``window`` are the defaults of the options with those names.
+    The arguments set the default values of the ``--connections`` and ``--window`` options.
     """
 
     def decorate(measure: Callable[..., Coroutine[Any, Any, Measured]]) -> Callable[..., int]:
@@ -123,7 +123,7 @@ def _measures(
 async def write(
     registry: ConnectionString, connections: int, window: int, seconds: float
 ) -> Measured:
-    """Benchmark registrations. Each one changes the catalog."""
+    """Benchmark registrations. Every registration changes the registry's data."""
     ids = max(1, INSTANCES // connections)
     makes = [registrations(n, window, SERVICES, ids) for n in range(connections)]
     return await _load("write", registry, makes, window, seconds, with_sessions=True)
@@ -195,7 +195,8 @@ def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> No
     for policy in policies or sorted(POLICIES):
         pool = Pool(policy, random=random, clock=time.perf_counter_ns)
         pool.replace(records)
-        # Each value is the time for 1,000 picks in seconds, which equals milliseconds per pick.
+        # Each sample is the duration of 1,000 picks in seconds, which is numerically equal to the
+        # duration of one pick in milliseconds.
         took: list[float] = []
         end = time.perf_counter() + seconds
         while time.perf_counter() < end or not took:

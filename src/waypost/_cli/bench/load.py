@@ -1,8 +1,8 @@
 """Load generators for ``waypost bench``.
 
-The generators send frames directly instead of using the client library, so the results reflect the
-server as far as one Python process can saturate it. Writes are still deduplicated, as they are for
-a real client.
+The generators bypass the client library and send frames directly. The results therefore measure the
+server, as long as one Python process can generate enough load. Writes are still deduplicated, as
+they are for a real client.
 
 Latency is the time from sending a request frame to receiving its response. It is measured per frame
 and weighted by the number of operations in the frame.
@@ -30,10 +30,13 @@ from waypost.model import Instance, Query
 COMMANDS_PER_FRAME_MAX: Final = 128
 """The maximum number of commands per frame.
 
-If more operations are in flight, they are split across several pipelined frames.
+Larger batches of commands are split across several pipelined frames.
 """
 WARM_UP_S: Final = 0.5
-"""How long the load runs before measuring starts, so that connection setup is excluded."""
+"""The warm-up time before measurement starts.
+
+The warm-up keeps connection setup out of the results.
+"""
 WATCHED: Final = "bench-watch"
 _ID_MAX: Final = 0xFFFF_FFFF
 """The largest frame id. Frame ids are unsigned 32-bit integers."""
@@ -81,9 +84,9 @@ class BenchConnection(asyncio.Protocol):
     """A connection to a node that sends one request at a time."""
 
     def __init__(self, opening: bytes = b"", opened_by: int = wire.WELCOME) -> None:
-        """Create a connection that sends ``opening`` right after the hello frame.
+        """Create a connection that sends the bytes in ``opening`` right after its HELLO frame.
 
-        The connection is ready when a frame of kind ``opened_by`` arrives.
+        The connection becomes ready when it receives a frame whose kind is ``opened_by``.
         """
         self._opening = opening
         self._opened_by = opened_by
@@ -141,7 +144,7 @@ class BenchConnection(asyncio.Protocol):
         return encode_frame(kind, self._last_id, body)
 
     def ping(self) -> None:
-        """Send a ping, because the server closes idle connections."""
+        """Send a ping to keep the server from closing the connection as idle."""
         self._transport.write(encode_frame(wire.PING, 0))
 
     def close(self) -> None:
@@ -230,9 +233,9 @@ def refusals(kind: int, body: bytes) -> list[str]:
 
 
 def registrations(worker: int, window: int, services: int, ids: int) -> NextRequest:
-    """Return a function that builds requests to register ``ids`` instances in rotation.
+    """Return a function that builds registration requests, cycling through ``ids`` instances.
 
-    The instance version increases on every pass, so each registration changes the catalog.
+    The instance version increases on every cycle, so each registration changes the catalog.
     """
     per_frame = min(max(1, window // 4), COMMANDS_PER_FRAME_MAX)
     head = wire.encode([None] * per_frame)[:-per_frame]
@@ -339,9 +342,9 @@ class FanOut(msgspec.Struct):
     out_of_order: int = 0
     seconds: float = 0.0
     received: Tally = msgspec.field(default_factory=Tally)
-    """Delivery latencies, measured from the acknowledgment of each write.
+    """The delivery latencies, from the acknowledgment of a write until a watcher receives it.
 
-    A change that arrived before its acknowledgment counts as 0.
+    If the watcher receives a change before the write is acknowledged, the latency is recorded as 0.
     """
 
     def count(self, seen: Sequence[tuple[int, int]], acknowledged: dict[int, int]) -> None:
@@ -375,10 +378,9 @@ class _Watcher(BenchConnection):
 
 
 async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rate: float) -> FanOut:
-    """Update one instance ``rate`` times per second and check the changes each watcher receives.
+    """Update one instance ``rate`` times per second, and measure delivery to the watchers.
 
-    Each update increments the instance's version, which makes missed and repeated changes
-    detectable.
+    Each update increments the instance's version, so missed and repeated changes can be detected.
     """
     watching = [_Watcher() for _ in range(watchers)]
     writer = BenchConnection()

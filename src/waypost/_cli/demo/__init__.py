@@ -99,7 +99,8 @@ def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[No
     from waypost._cli.demo.processes import DemoFailure, DemoProcesses
     from waypost._cli.demo.screen import DemoScreen
 
-    # Silence the client's warnings, because the demo reports the same events itself.
+    # Silence the client library's warnings, because the demo prints its own messages about
+    # disconnects and other failures.
     logging.getLogger("waypost").addHandler(logging.NullHandler())
     screen = DemoScreen()
 

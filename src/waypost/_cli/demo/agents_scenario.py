@@ -21,7 +21,9 @@ The timeout is long so that the demo also passes on slow machines.
 async def run_agents_scenario(
     screen: DemoScreen, processes: DemoProcesses, native: str, http_address: str
 ) -> None:
-    """Start two MCP server replicas, call them, and check that killed replicas leave the list.
+    """Start two replicas of an MCP server, call both, and then kill them one by one.
+
+    After each kill, check that the registry no longer lists the killed replica.
 
     Raises:
         DemoFailure: A replica did not start, or the server list did not change in time.

@@ -30,27 +30,33 @@ from waypost._protocol.host_port import join_host_port, split_host_port
 LOOK_EVERY_S: Final = 0.005
 """How often to read a client's cached instance list.
 
-The interval is short because it adds to the measured delay.
+This interval is included in the delays that the demo measures, so it is kept short.
 """
 POLL_INTERVAL_S: Final = 0.1
 """The polling interval for APIs without change notifications.
 
-The table that the demo prints repeats this value.
+If you change this value, also update the ``APIS`` table in ``apis_scenario``.
 """
 EUREKA_S: Final = 1
-"""The Eureka refresh interval. This is the minimum, as py-eureka-client needs whole seconds."""
+"""The Eureka client's refresh interval in seconds.
+
+py-eureka-client accepts only whole seconds, so one second is the shortest possible interval.
+"""
 CALL_EVERY_S: Final = 0.005
 """The pause between gRPC calls.
 
-It is short because the demo can detect a routing change only by making calls.
+The demo can detect a routing change only by making calls, so the pause is short.
 """
 CALLS: Final = 12
-"""The number of recent gRPC calls that are used to determine which instances receive traffic.
+"""The number of recent gRPC calls from which the demo infers which instances receive traffic.
 
-Twelve calls cover four round-robin passes over three instances.
+With three instances and round-robin balancing, twelve calls reach each instance four times.
 """
 PATIENCE_S: Final = 5.0
-"""The request timeout. It is long so that a busy machine does not cause spurious failures."""
+"""The request timeout.
+
+The timeout is long so that requests do not fail merely because the machine is busy.
+"""
 WHO: Final = "/demo.Who/Name"
 
 Sees = Iterator[set[str]]
@@ -131,7 +137,9 @@ def nacos(address: str, service: str) -> Sees:
     with asyncio.Runner() as runner:
         naming = runner.run(library.NacosNamingService.create_naming_service(config.build()))
         runner.run(naming.subscribe(request))
-        yield set()  # The SDK does not invoke the callback for an empty list.
+        # Report the initial empty list here, because the SDK does not invoke the callback while the
+        # service has no instances.
+        yield set()
         while True:
             yield {
                 join_host_port(each.ip, each.port)

@@ -27,9 +27,9 @@ from waypost._protocol.host_port import split_host_port
 
 SERVICE: Final = "orders"
 SEEN_S_MAX: Final = 15.0
-"""How long a client may take to see a change.
+"""The maximum time to wait for a client to see a change.
 
-This is much longer than the slowest polling interval (1 s).
+The timeout is much longer than the slowest client's polling interval (1 s).
 """
 LOOK_S: Final = 0.002
 """How often to check whether all clients have seen a change.
@@ -39,13 +39,17 @@ The interval is short so that it does not slow down the demo.
 CALL_S_MAX: Final = 5.0
 """The timeout for the demo's own requests.
 
-It is long so that the demo also passes on slow machines.
+The timeout is long so that the demo also passes on slow machines.
 """
 TTL_S: Final = 5
-"""The lease or check TTL of each provider. It allows for several missed one-second heartbeats."""
+"""The TTL of each provider's lease or health check.
+
+Providers send a heartbeat every second, so a provider can miss several heartbeats without expiring.
+"""
 LINE_MAX: Final = 100
-"""The length at which output lines from dig and curl are truncated, so that long JSON does not fill
-the screen.
+"""The maximum length of a displayed line of dig or curl output.
+
+Longer lines are truncated, so that a JSON response does not fill the screen.
 """
 NEXT: Final = """
 Next steps:
@@ -68,7 +72,7 @@ PACKAGES: Final = {
     "grpcio": "grpcio",
     "xds-protos": "xds-protos",
 }
-"""The distributions that the clients need, mapped to their ``pip install`` arguments."""
+"""The Python packages that the demo's clients need, mapped to their ``pip install`` arguments."""
 
 
 Names = frozenset[str]
@@ -82,7 +86,7 @@ class DemoApi(msgspec.Struct, frozen=True, gc=False):
     program: str
     """The name of the client function in ``api_clients``."""
     opens_at: str
-    """The key of this API's address in the registry's ready event."""
+    """The name of the field that holds this API's address in the registry's startup JSON."""
     path: str
     client: str
     updates: str
@@ -128,7 +132,7 @@ async def run_apis_scenario(screen: DemoScreen, processes: DemoProcesses, direct
 
 
 class ClientObservations:
-    """A timestamped record of the providers that one client has reported."""
+    """A history of the providers that one client has discovered, with timestamps."""
 
     def __init__(self, client: DemoProcess, names: dict[str, str]) -> None:
         """Start reading the client's reports. ``names`` maps provider addresses to names."""
@@ -144,7 +148,8 @@ class ClientObservations:
     def first(self, wanted: Names, since: float) -> float | None:
         """Return the time at which the client's set of providers became equal to ``wanted``.
 
-        Return None if the sets currently differ. The result is never earlier than ``since``.
+        Return None if the client currently sees a different set. The result is never earlier than
+        ``since``.
         """
         found: float | None = None
         for at, sees in reversed(self._all):
@@ -161,7 +166,8 @@ class ClientObservations:
             for line in stdout:
                 self._all.append((time.monotonic(), json.loads(line)["sees"]))
         except ValueError:
-            if not stdout.closed:  # Killing the process closes the pipe, which is not an error.
+            # Ignore the error if the demo closed the pipe when it killed the client process.
+            if not stdout.closed:
                 raise
 
 
@@ -333,8 +339,8 @@ class _ApisScenario:
         )
         self._clients[api] = ClientObservations(actor, self._names)
 
-    # Each of the following actions returns the ``time.monotonic`` value at which it requested its
-    # change.
+    # Each of the following methods makes one change, and returns the ``time.monotonic`` value at
+    # which the change was requested.
 
     async def _add_provider(self, name: str) -> float:
         began = time.monotonic()

@@ -26,25 +26,29 @@ SERVICE: Final = "hello"
 LEASE_S: Final = 3
 """The lease duration of the providers.
 
-It is short so that the demo would detect a session that is lost during failover.
+The lease is short, so if a failover broke a provider's session, the lease would expire during the
+demo and a check would fail.
 """
 WATCHED_S: Final = 2.0
 """How long to observe the system to confirm that it is stable.
 
-This is long enough for hundreds of calls.
+The consumer makes hundreds of calls in this time.
 """
 LOOK_S: Final = 0.02
-"""How long responses from the killed leader may still be in transit.
+"""The time after the leader is killed during which its last responses may still arrive.
 
-Acknowledgments within this time do not count as recovery.
+Writes that are acknowledged within this time do not show that the cluster has recovered.
 """
 LAG_MAX: Final = 5
 """The number of log entries by which a member may lag and still count as caught up.
 
-Under load, a member is always a few entries behind.
+Some lag must be allowed, because a member is always a few entries behind while writes continue.
 """
 GAP_S_MAX: Final = 3.0
-"""The longest acceptable pause in writes. It allows for several elections on a slow machine."""
+"""The longest acceptable pause in writes during a failover.
+
+The limit leaves time for several leader elections on a slow machine.
+"""
 NEXT: Final = """
 Next steps:
   waypost demo console                                               Kill the leader yourself
@@ -280,7 +284,10 @@ class _ClusterScenario:
         return await until_given(look, "a leader")
 
     async def _replace(self, lost: str, newcomer: str) -> None:
-        """Replace the failed member with the new node, retrying until that node is up to date."""
+        """Replace the failed member with the new node.
+
+        The request is retried until the new node has caught up with the leader.
+        """
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):

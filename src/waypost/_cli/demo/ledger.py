@@ -21,9 +21,9 @@ RATE: Final = 100
 With one write every 10 ms, pauses can be measured to within 10 ms.
 """
 WRITE_S_MAX: Final = 15.0
-"""The write timeout.
+"""The timeout for one write, including retries.
 
-It is much longer than a failover, so that writes are retried instead of failing.
+The timeout is much longer than a leader failover takes, so writes do not fail during a failover.
 """
 
 
@@ -54,9 +54,9 @@ class LedgerWriter:
         return bool(self._times) and self._times[-1] > timestamp
 
     def longest_gap_s(self, since: float) -> float:
-        """Return the longest interval between two acknowledgments after ``since``, in seconds.
+        """Return the longest gap in seconds between consecutive write acknowledgments.
 
-        The interval that contains ``since`` is included.
+        Only gaps that end after the time ``since`` are considered.
         """
         earlier = [at for at in self._times if at <= since][-1:]
         times = [*earlier, *(at for at in self._times if at > since)]

@@ -23,7 +23,10 @@ from waypost._protocol.host_port import split_host_port
 from waypost.errors import WaypostError
 
 AWAY_S: Final = 10.0
-"""How long a killed node stays down. This gives the user time to see the outage in the console."""
+"""How long a killed node stays down before it is restarted.
+
+The delay gives the user time to see the outage in the console.
+"""
 SHOP: Final = {
     "web": ((5, 5), ("orders", "search")),
     "orders": ((20, 20, 70), ("billing", "stock")),
@@ -33,7 +36,8 @@ SHOP: Final = {
 }
 """The services of the sample shop.
 
-Each name maps to the latencies of its instances in milliseconds and to the services that it calls.
+Each service name maps to a pair: the latency of each instance in milliseconds, and the names of the
+services that it calls.
 """
 
 
@@ -66,9 +70,9 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
             for number, ms in enumerate(speeds, 1):
                 tasks.create_task(_instance(server, service, number, ms))
         page = stack.enter_context(PageServer(0, await asyncio.to_thread(RegistryHttp, server)))
-        # The demo registry requires no authentication, so this key does not need to be secret. It
-        # still blocks cross-site requests, because other websites cannot set the header that
-        # carries it.
+        # The demo registry requires no authentication, so this key does not need to be secret.
+        # Requiring a key still blocks cross-site requests, because other websites cannot set the
+        # custom header that carries the key.
         page.key = "open"
         submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
         page.actions = {
@@ -111,7 +115,8 @@ async def _instance(server: str, service: str, number: int, ms: int) -> None:
                 with suppress(httpx2.HTTPError, WaypostError):
                     for callee in SHOP[service][1]:
                         await http.get(f"http://{callee}/")
-                    # Toggle one instance's health, so the console has changes to show.
+                    # Periodically toggle one instance's health, so that the console has changes to
+                    # display.
                     if (service, number, turn % 40) == ("stock", 3, 8):
                         await registration.set_health("critical", "The database is not responding.")
                     elif (service, number, turn % 40) == ("stock", 3, 28):

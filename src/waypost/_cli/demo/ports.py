@@ -16,7 +16,7 @@ LAST: Final = 32_000
 _RESERVED_MAX: Final = 64
 """The maximum number of port reservations to keep.
 
-It is limited because each reservation uses a file descriptor.
+Each reservation uses a file descriptor, so the oldest reservations are released beyond this limit.
 """
 _reserved: deque[socket.socket] = deque()
 
@@ -26,8 +26,8 @@ def free_ports(count: int) -> list[int]:
     found: set[int] = set()
     for port in Random().sample(range(FIRST, LAST), LAST - FIRST):
         if port // 1000 % 2:
-            # Use only the even thousands (20xxx, 22xxx, ...). A node also listens on its HTTP port
-            # plus 1000 for Nacos gRPC, and that port must stay free.
+            # Use only ports 20000-20999, 22000-22999 and so on. A node also serves Nacos gRPC on
+            # its HTTP port plus 1000, so the ranges in between must stay free.
             continue
         try:
             socket.create_server(("127.0.0.1", port)).close()
@@ -41,10 +41,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def _reserve(port: int) -> None:
-    """Reserve a port so that other processes that use this module do not pick it.
+    """Reserve a port, so that other processes that use this module do not pick the same port.
 
-    The reservation also holds while the port's listener restarts. It is a socket name in Linux's
-    abstract namespace (see unix(7)), so it is released when this process exits. Raise ``OSError``
+    The reservation is a Unix socket in Linux's abstract namespace (see unix(7)). It stays in place
+    while a server on the port restarts, and is released when this process exits. Raise ``OSError``
     if the port is already reserved.
     """
     if sys.platform == "linux":

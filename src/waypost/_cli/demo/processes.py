@@ -18,7 +18,8 @@ from typing import Any, Final, TypeVar
 READY_S_MAX: Final = 45.0
 """The startup timeout for a process.
 
-It is long because many Python interpreters may start at the same time on a slow machine.
+The timeout is long, because the demo may start many Python interpreters at the same time on a slow
+machine.
 """
 END_S_MAX: Final = 10.0
 """How long a provider may take to deregister and exit.
@@ -26,11 +27,14 @@ END_S_MAX: Final = 10.0
 The timeout is long so that the demo also passes on slow machines.
 """
 WAIT_S_MAX: Final = 15.0
-"""The timeout for waiting on any condition. It is several times the longest expected wait."""
+"""The maximum time to wait for a condition in a demo step.
+
+The timeout is several times as long as any step is expected to take.
+"""
 LAST_LINES: Final = 5
 """The number of stderr lines to show per process after a failure.
 
-This is enough to show the end of a traceback.
+Five lines are enough to show the end of a traceback.
 """
 _T = TypeVar("_T")
 
@@ -141,7 +145,7 @@ async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
         await has_output.wait()
     finally:
         loop.remove_reader(process.stdout)
-    # This does not block, because the child writes the short line in a single call.
+    # readline() does not block here, because the child writes the whole line at once.
     return process.stdout.readline()
 
 

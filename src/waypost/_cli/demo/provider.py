@@ -75,7 +75,7 @@ def serve_grpc(name: bytes) -> int:
     )
     port: int = server.add_insecure_port(f"{HOST}:0")
     server.start()
-    # The thread holds a reference to the server, which prevents its garbage collection.
+    # This thread keeps a reference to the server, so that the server is not garbage-collected.
     threading.Thread(target=server.wait_for_termination, daemon=True).start()
     return port
 
@@ -101,7 +101,7 @@ def serve_mcp(name: bytes) -> int:
 def native(
     address: str, service: str, name: str, port: int, ttl_s: int, **more: Any
 ) -> Generator[Report, None, None]:
-    """Register with Waypost's own client."""
+    """Register the provider with Waypost's own client library."""
     with (
         waypost.connect(address, cache_dir=None) as registry,
         registry.register(
@@ -115,7 +115,7 @@ def native(
 def consul(
     address: str, service: str, name: str, port: int, ttl_s: int
 ) -> Generator[Report, None, None]:
-    """Register with py-consul, and update a TTL check from a background thread."""
+    """Register the provider with py-consul, and update its TTL check from a background thread."""
     library: Any = importlib.import_module("consul")
     client = library.Consul(*split_host_port(address))
     check, check_id = library.Check.ttl(f"{ttl_s}s"), f"service:{name}"
@@ -144,7 +144,7 @@ def consul(
 def eureka(
     address: str, service: str, name: str, port: int, ttl_s: int
 ) -> Generator[Report, None, None]:
-    """Register with py-eureka-client, which renews the lease from its own thread."""
+    """Register the provider with py-eureka-client, which renews the lease in the background."""
     library: Any = importlib.import_module("py_eureka_client.eureka_client")
     client = library.EurekaClient(
         eureka_server=f"http://{address}/eureka",
@@ -167,7 +167,7 @@ REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
 
 
 def main(protocol: str, api: str, address: str, service: str, name: str, ttl_s: str) -> None:
-    """Register and serve until standard input closes."""
+    """Start the provider's server, register it, and run until standard input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     send = own_stdout()
     port = SERVE[protocol](name.encode())

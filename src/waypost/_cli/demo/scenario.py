@@ -27,23 +27,23 @@ Round robin spreads calls evenly, so an uneven distribution indicates a real pro
 LEASE_S: Final = 3
 """The lease duration of the providers.
 
-It is short because one step of the demo has to wait for longer than a full lease.
+One step of the demo waits for a full lease period, so a short lease keeps the demo fast.
 """
 NOTICED_S_MAX: Final = 1.0
-"""How long the consumer may take to stop calling a killed provider.
+"""The maximum time that the consumer may take to stop calling a killed provider.
 
-This is shorter than the lease, so the check passes only if the failure is detected before the lease
-expires.
+The limit is shorter than the lease, so the check passes only if the failure is detected before the
+lease expires.
 """
 WATCHED_S: Final = 2.0
 """How long to observe the system to confirm that it is stable.
 
-This is long enough for hundreds of calls.
+The consumer makes hundreds of calls in this time.
 """
 SHARE_MIN: Final = 0.4
 """The minimum fraction of calls that each of the two providers must receive.
 
-The expected value is 0.5, and the rest is a margin for noise.
+An even split is 0.5. The threshold is lower to allow for random variation.
 """
 NEXT: Final = """
 Next steps:

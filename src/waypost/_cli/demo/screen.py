@@ -19,24 +19,24 @@ SEEN: Final = "●"
 WINDOW_S: Final = 1.0
 """The period over which call rates and traffic shares are computed.
 
-The display refers to it as "the last second".
+If you change this value, also update the label "in the last second" in the display.
 """
 _FRAME_S: Final = 0.1
 """The refresh interval on a terminal. Ten frames per second look smooth and cost little CPU."""
 _LINE_S: Final = 1.0
 """The interval between traffic summaries when the output is piped.
 
-It equals ``WINDOW_S``, so every call is counted in one summary.
+The interval equals ``WINDOW_S``, so each call is counted in exactly one summary.
 """
 _BAR_CELLS: Final = 40
 """The width of a full traffic bar in characters.
 
-The bar and its labels fit on an 80-column terminal.
+At this width, the bar and its labels fit on an 80-column terminal.
 """
 
 
 class DemoScreen:
-    """The demo's output, including its check results and measurements."""
+    """Prints the demo's output, and collects check results and measurements for the summary."""
 
     def __init__(self) -> None:
         self._console = Console(highlight=False, soft_wrap=True)
@@ -86,7 +86,10 @@ class DemoScreen:
         self._measured.append((what, value))
 
     async def show(self, traffic: Traffic, beside: Callable[[], str] = str) -> None:
-        """Display the traffic until canceled. ``beside`` returns extra text to show with it."""
+        """Display live traffic statistics until the task is canceled.
+
+        ``beside`` is a function that returns extra text to display next to the statistics.
+        """
         if not self._console.is_terminal:
             while True:
                 await asyncio.sleep(_LINE_S)

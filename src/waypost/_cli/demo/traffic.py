@@ -17,14 +17,17 @@ from waypost._protocol.host_port import join_host_port
 from waypost.errors import WaypostError
 
 WORKERS: Final = 4
-"""The number of concurrent callers.
+"""The number of tasks that call the service concurrently.
 
-With several callers, some calls are likely to be in flight when a provider is killed.
+With several tasks, some calls are likely to be in flight when a provider is killed.
 """
 PAUSE_S: Final = 0.01
-"""The pause after each call. It limits the load to a few hundred calls per second."""
+"""The pause after each call, which limits traffic to a few hundred calls per second."""
 CALL_S_MAX: Final = 2.0
-"""The call timeout. It is much longer than a loopback call takes, even on a busy machine."""
+"""The timeout for one call.
+
+A loopback call takes far less time than this, even on a busy machine.
+"""
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
@@ -65,7 +68,7 @@ class Traffic:
         return found
 
     def during(self, began: float, until: float) -> list[Sample]:
-        """Return the completed calls that were in flight at any time during the interval."""
+        """Return the completed calls that were in flight between ``began`` and ``until``."""
         return [s for s in self.since(began - CALL_S_MAX, until) if s.ended >= began]
 
     def failures_since(self, began: float) -> list[Sample]:

@@ -22,21 +22,24 @@ from waypost._cli.register.supervisor import START, adopt_orphans, kill_children
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
 DESCENDANTS_S: Final = 30.0
-"""How long the program's remaining child processes may take to finish their work after it exits.
+"""How long to wait for the program's child processes after the program itself has exited.
 
-This matches the default termination grace period of Kubernetes.
+The value matches the default termination grace period of Kubernetes.
 """
 _PROBE_EVERY_S: Final = 0.05
 """How often to check whether the program's port is open.
 
-The interval is short because it adds to the delay before registration.
+The instance is registered only after a check succeeds, so the interval is short.
 """
 _PROBE_TIMEOUT_S: Final = 0.5
-"""The connect timeout of one probe. The port is normally local and responds immediately."""
+"""The timeout for one attempt to connect to the program's port.
+
+The port is normally on this machine, so a short timeout is enough.
+"""
 
 
 class Program:
-    """A running program, controlled through the socket to its supervisor."""
+    """A handle to a running program. All signals are sent through the supervisor process."""
 
     def __init__(
         self,
@@ -69,7 +72,7 @@ class Program:
         """Start forwarding this process's signals to the program, except for those in ``but``."""
         loop = asyncio.get_running_loop()
         own_signals = {
-            *(signal.SIGKILL, signal.SIGSTOP),  # These cannot be caught.
+            *(signal.SIGKILL, signal.SIGSTOP),  # These signals cannot be caught.
             # These signals apply only to this wrapper process.
             *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),
             # These signals indicate that this wrapper process has crashed.
@@ -81,7 +84,7 @@ class Program:
                 loop.add_signal_handler(number, self._pass_on, number)
 
     def end(self, number: int) -> None:
-        """Request that the program stop, using the given signal."""
+        """Ask the program to stop by sending it the given signal."""
         self._stop_signals = number
         self.send(number)
 
@@ -105,13 +108,14 @@ class Program:
 
     async def _follow(self) -> int:
         ended = await self._reader.readline()
-        if not ended:  # The supervisor was killed.
+        if not ended:  # End of file means that the supervisor was killed.
             kill_children()
             return -signal.SIGKILL
         status, are_others_left = map(int, ended.split()[1:])
         if are_others_left and self._stop_signals:
             # The program may be a shell script that exited without forwarding the stop signal to
-            # its children. Send the signal again so that they receive it.
+            # its children. Send the signal again, so that the supervisor delivers it to those
+            # children.
             self.send(self._stop_signals)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DESCENDANTS_S):
@@ -128,14 +132,16 @@ async def start_program(
 
     Args:
         supervisor: The socket returned by ``fork_supervisor``.
-        goes_on: Called if the program exits with status 0 but leaves processes running. It returns
-            True if those processes now serve in its place, as they do when a program daemonizes.
+        goes_on: A callback that is invoked if the program exits with status 0 but leaves child
+            processes running. It should return True if those processes are still serving requests,
+            which is the case when a program daemonizes.
 
     Raises:
         OSError: The program cannot be run.
     """
-    # If the supervisor is killed, its children should be reparented to this process so that it can
-    # clean them up. This happens anyway when this process is PID 1 in a container.
+    # Adopt orphaned descendants, so that this process can clean up the supervisor's children if the
+    # supervisor is killed. In a container where this process is PID 1, the kernel does this
+    # automatically.
     adopt_orphans()
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
     reader, writer = await asyncio.open_connection(sock=supervisor)
@@ -150,12 +156,16 @@ async def start_program(
 
 
 def _ignore_supervisor() -> None:
-    """Remove the SIGCHLD handler, because Python warns about signals during loop shutdown."""
+    """Remove the SIGCHLD handler.
+
+    Otherwise, Python prints a warning if a child process exits while the event loop is shutting
+    down.
+    """
     asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 
 
 def _reap() -> None:
-    """Reap all exited children, which are the supervisor and any adopted orphans."""
+    """Reap all child processes that have exited, including the supervisor and adopted orphans."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
@@ -164,9 +174,9 @@ def _reap() -> None:
 async def serves(host: str, port: int, within_s: float | None) -> bool:
     """Wait until a program accepts connections on the address. Return False on timeout.
 
-    A completed TCP handshake is not enough. Servers such as gunicorn listen before they have loaded
-    the application, and clients would wait in the accept queue. If ``within_s`` is None, there is
-    no timeout.
+    A completed TCP handshake does not prove that the program is ready, because servers such as
+    gunicorn listen before they have loaded the application. This function therefore also waits
+    until the accept queue is empty. If ``within_s`` is None, there is no timeout.
     """
     try:
         async with asyncio.timeout(within_s):

@@ -36,17 +36,17 @@ from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 WAIT_FOR_PORT_S: Final = 10.0
 """How long to wait for the program to open its port before printing a warning.
 
-Most servers start in less time.
+Most servers open their port well within this time.
 """
 RETRY_S: Final = 1.0
 """The delay between registration attempts.
 
-It is short because the program receives no traffic until it is registered.
+The program receives no traffic until it is registered, so the delay is short.
 """
 PROBE_S: Final = 1.0
 """The timeout for checking whether the registry or the program's port responds.
 
-It is short because the check delays shutdown.
+Shutdown waits for this check, so the timeout is short.
 """
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _T = TypeVar("_T")
@@ -208,7 +208,8 @@ def _checks(
         return None
     checks = [_check(text, interval, timeout) for text in texts]
     try:
-        complete_checks(checks, "127.0.0.1", port)  # Called only for validation.
+        # This call only validates the checks, so its result is discarded.
+        complete_checks(checks, "127.0.0.1", port)
     except Invalid as error:
         is_time = error.field in ("check.interval", "check.timeout")
         option = f"--{error.field.replace('.', '-')}" if is_time else "--check"
@@ -281,8 +282,8 @@ class _Provider:
         for number in ends:
             _queue_signal(number, self._signals)
         async with waypost.connect(server) as registry:
-            # The result is deliberately not awaited. The call only validates the arguments, so that
-            # invalid ones raise before the program starts.
+            # Call register() without awaiting the result. This registers nothing, but raises an
+            # error for invalid arguments before the program is started.
             registry.register(self._name, **self._details)
             if self._supervisor is None:
                 return await self._run(registry)
@@ -325,7 +326,8 @@ class _Provider:
                 await self._wind_down(registry, signalled.result())
                 break
             if self._program is None:
-                return task.result()  # The registration is permanent or has failed.
+                # The task has finished, because the registration was either permanent or failed.
+                return task.result()
             if (error := task.exception()) is not None:
                 if not isinstance(error, WaypostError):
                     raise error
@@ -357,7 +359,9 @@ class _Provider:
             ),
         )
         if is_permanent and self._program is None:
-            self._registration = None  # Keep the instance registered after exit.
+            # Forget the registration, so that the instance is not deregistered when this command
+            # exits.
+            self._registration = None
             return exits.OK
         reporting = asyncio.create_task(self._report_load(registry, instance))
         try:
@@ -410,10 +414,10 @@ class _Provider:
             await asyncio.sleep(RETRY_S)
 
     async def _wind_down(self, registry: waypost.Registry, number: int) -> None:
-        """Drain the instance and stop the program.
+        """Drain the instance, and then stop the program.
 
-        Another stop signal during the drain cuts the drain short. Another one while the program is
-        stopping kills the program.
+        If another stop signal arrives during the drain, the rest of the drain is skipped. If a stop
+        signal arrives while the program is shutting down, the program is killed.
         """
         second = asyncio.create_task(self._signals.get())
         if self._registration is not None:
@@ -463,7 +467,7 @@ def _queue_signal(number: int, queue: asyncio.Queue[int]) -> None:
     loop = asyncio.get_running_loop()
     try:
         loop.add_signal_handler(number, queue.put_nowait, number)
-    except NotImplementedError:  # Windows
+    except NotImplementedError:  # Windows does not support add_signal_handler().
 
         def handle(*_: object) -> None:
             if not loop.is_closed():

@@ -30,10 +30,10 @@ from typing import Final, NoReturn
 
 START: Final = 0
 END_S_MAX: Final = 5.0
-"""How long the program has between SIGTERM and SIGKILL after the wrapper process has exited.
+"""The grace period between SIGTERM and SIGKILL if ``waypost register`` dies before the program.
 
-The time is short because the instance is no longer registered, and a restarted program will need
-the port.
+The period is short, because the program is no longer registered and its replacement will need the
+same port.
 """
 _SET_DEATH_SIGNAL: Final = 1
 _SET_NAME: Final = 15
@@ -41,13 +41,14 @@ _SET_SUBREAPER: Final = 36
 
 
 def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.socket:
-    """Fork a supervisor and return the wrapper's end of the socket. The program is not started yet.
+    """Fork a supervisor process for the program, and return a socket connected to the supervisor.
 
-    This must be called while the process has only one thread.
+    The program itself is not started yet. Call this function while the process has only one thread.
     """
     ours, theirs = socket.socketpair()
-    # Block all signals across the fork. The supervisor must act only on the wrapper's commands, not
-    # on Ctrl-C or 'pkill waypost'.
+    # Block all signals before forking, so that they stay blocked in the supervisor. The supervisor
+    # must act only on commands from its parent, and must not be stopped by Ctrl-C or 'pkill
+    # waypost'.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if os.fork() == 0:
         ours.close()
@@ -73,7 +74,7 @@ def kill_children() -> None:
 
 
 def _supervise(supervisor: "_Supervisor") -> NoReturn:
-    """Run the supervisor, then exit without running the wrapper's exit handlers."""
+    """Run the supervisor in the forked process, then exit without running exit handlers."""
     try:
         supervisor.run()
     except BaseException:  # noqa: BLE001  (never unwind into the wrapper's code)
@@ -118,8 +119,8 @@ class _Supervisor:
             if self._wrapper in ready:
                 self._receive()
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
-                # Repeat this on every iteration. Killing a process orphans its children, which the
-                # supervisor then adopts and must kill too.
+                # Send SIGKILL on every iteration of the loop. Killing a process orphans its
+                # children, which the supervisor then adopts and must kill too.
                 self._send_to_all(signal.SIGKILL)
             is_over = not self._reap() and not (self._has_wrapper and self._program is None)
         if sys.platform != "linux" and self._program is not None:
@@ -148,7 +149,7 @@ class _Supervisor:
         if not received:
             self._has_wrapper = False
             self._send(signal.SIGTERM)
-            # A stopped process cannot handle SIGTERM until it is resumed.
+            # Also send SIGCONT, because a suspended process cannot handle SIGTERM.
             self._send(signal.SIGCONT)
             self._kill_at = time.monotonic() + END_S_MAX
 
@@ -175,7 +176,10 @@ class _Supervisor:
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
 
     def _send(self, number: int) -> None:
-        """Signal the program's main process, or its remaining descendants if it has exited."""
+        """Send a signal to the program's main process.
+
+        If the main process has exited, send the signal to its remaining descendants instead.
+        """
         if self._program is not None and self._is_running:
             _send(os.kill, self._program.pid, number)
         else:
@@ -205,13 +209,14 @@ class _Supervisor:
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")
             if not self._has_wrapper:
-                # The program may be a shell, which does not forward SIGTERM to its children.
-                # Terminate them directly.
+                # The program may have been a shell, which does not forward SIGTERM to its children.
+                # Send SIGTERM to the remaining children directly.
                 self._send_to_all(signal.SIGTERM)
         return are_any_left
 
     def _report(self, line: str) -> None:
-        with contextlib.suppress(OSError):  # The wrapper may have exited.
+        # Ignore the error if the parent process has already exited.
+        with contextlib.suppress(OSError):
             self._wrapper.sendall(f"{line}\n".encode())
 
 
@@ -224,7 +229,7 @@ def _children() -> list[int]:
     """Return the pids of this process's children, read from Linux's /proc."""
     found: list[int] = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # The process may have exited in the meantime.
+        with contextlib.suppress(OSError):  # Skip a process that exits during the scan.
             _, parent, *_ = stat.read_bytes().rpartition(b")")[2].split()
             if int(parent) == os.getpid():
                 found.append(int(stat.parent.name))

@@ -46,7 +46,8 @@ def read_join(text: str | None) -> tuple[tuple[str, ...], ConnectionString | Non
 def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> bool:
     """Return True if this node must require authentication.
 
-    Raise ``click.UsageError`` if authentication is required but the options do not allow for it.
+    Raise ``click.UsageError`` if authentication is required but cannot be enabled with the given
+    options.
     """
     if options["insecure"] or is_loopback(host):
         return False
@@ -56,7 +57,8 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     if data_dir and has_cluster(data_dir):
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication, but {host} is reachable "
-            "from other machines. Start it as before and run 'waypost secure' first, or add "
+            "from other machines. Start the node with its previous options and run 'waypost "
+            "secure' first, or add "
             f"--insecure {_INSECURE_EFFECT}."
         )
     if options["secret_file"] or is_invited:
@@ -114,7 +116,10 @@ async def access_hints(server: Server, data_dir: str) -> str:
 
 
 async def _invites(node: Node) -> list[str]:
-    """Create two invites for a single-node cluster that can be joined. Otherwise, return []."""
+    """Create two invites, so that two more nodes can join this single-node cluster.
+
+    Return an empty list if the cluster already has other members or cannot be joined.
+    """
     is_alone = node.engine.status.members == (node.name,)
     if not (is_alone and node.peers is not None and node.fingerprint and node.settings.address):
         return []
@@ -122,6 +127,8 @@ async def _invites(node: Node) -> list[str]:
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]
     try:
         await write_for(node, OperatorPrincipal(node, protocol="terminal"), commands)
-    except WaypostError:  # Start without invites, for example if the disk is full.
+    # If the invites cannot be stored, for example because the disk is full, start the node without
+    # them.
+    except WaypostError:
         return []
     return [connection_text(each, [node.settings.address], node.fingerprint) for each in invites]

@@ -49,16 +49,16 @@ from waypost.errors import WaypostError
 
 LOOPBACK: Final = "127.0.0.1"
 STOP_S_MAX: Final = 15.0
-"""The graceful shutdown timeout.
+"""The timeout for a graceful shutdown.
 
-It is shorter than the 30 s that Kubernetes waits by default before it sends SIGKILL.
+Kubernetes sends SIGKILL after 30 s by default, so the timeout must be shorter than that.
 """
 
-# Garbage collector thresholds. Registry data is long-lived and has no reference cycles, so a full
-# collection frees almost nothing, yet blocks the event loop for seconds with a million instances.
-# The data loaded at startup is therefore excluded with gc.freeze(), and the young generations are
-# collected less often. The oldest generation is still collected occasionally, because closed
-# connections can leave cycles in it.
+# These constants are the garbage collector's thresholds. Registry data is long-lived and has no
+# reference cycles, so a full collection frees almost nothing. With a million instances, it also
+# blocks the event loop for seconds. We therefore exclude the data loaded at startup with
+# gc.freeze(), and collect the young generations less often. The oldest generation is still
+# collected occasionally, because closed connections can leave reference cycles behind.
 _GC_YOUNG: Final = 10_000
 _GC_MIDDLE: Final = 20
 _GC_OLD: Final = 1_000
@@ -214,7 +214,7 @@ def serve(
     70 disk failure or internal error, 71 cannot listen on the address.
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
-    # The _back_up task reads these two options directly from the click context.
+    # Drop the backup options here. The _back_up task reads them directly from the click context.
     del others["backup_dir"], others["backup_every"]
     click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
@@ -314,9 +314,10 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
 
 
 def _end_on_signals() -> None:
-    """Install startup signal handlers that exit immediately, even during a long log replay.
+    """Install the signal handlers that apply while the node is starting.
 
-    This is safe because the on-disk state is crash-safe and no request has been served yet.
+    SIGTERM and SIGINT terminate the process immediately, even during a long log replay. This is
+    safe, because the data on disk survives a crash and the node has not served any requests yet.
     """
 
     def end(number: int, frame: object) -> None:  # noqa: ARG001
@@ -404,7 +405,7 @@ async def _print_ready(server: Server, data_dir: str) -> None:
     if not sys.stdout.isatty():
         ready = {
             "event": "ready",
-            # These keys are present even if the API is disabled.
+            # Always include these three keys. A disabled API is reported with an empty address.
             **dict.fromkeys(("native", "http", "dns"), ""),
             **addresses,
             "node": status.node,
@@ -414,7 +415,8 @@ async def _print_ready(server: Server, data_dir: str) -> None:
             "data_dir": data_dir,
             "pid": os.getpid(),
         }
-        with contextlib.suppress(BrokenPipeError):  # The node keeps running if stdout is closed.
+        # Keep the node running even if stdout is closed.
+        with contextlib.suppress(BrokenPipeError):
             print(json.dumps(ready), flush=True)
         return
     native = server.native_address
@@ -480,8 +482,13 @@ def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
 
 
 def _die(error: BaseException) -> None:
-    """Report a fatal error and exit immediately, because the log can no longer be trusted."""
-    if isinstance(error, WaypostError):  # Its message already suggests a fix.
+    """Report a fatal error and exit the process immediately.
+
+    A graceful shutdown would be unsafe, because the write-ahead log may be in an inconsistent
+    state.
+    """
+    # A WaypostError's message already suggests a fix, so add no further advice.
+    if isinstance(error, WaypostError):
         write_now(f"waypost: The node is exiting. {error}")
         os._exit(exits.exit_code_of(error))
     if isinstance(error, OSError):

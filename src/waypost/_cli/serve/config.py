@@ -44,8 +44,8 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
         if not os.access(FILE, os.R_OK):
             return
         path = FILE
-        # Do not load a file that belongs to another user by default, because it could disable
-        # authentication.
+        # Do not automatically load a configuration file that belongs to another user. Such a file
+        # could disable authentication.
         if path.lstat().st_uid not in (0, os.geteuid()):
             raise click.BadParameter(
                 f"{path} is owned by another user. If you trust the file, pass it explicitly "

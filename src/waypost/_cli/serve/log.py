@@ -21,7 +21,8 @@ _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
 _LINE_BYTES_MAX: Final = 4000
 """The maximum length of a log line.
 
-It is below PIPE_BUF, so a write never blocks once select() reports the pipe as writable.
+The limit is below PIPE_BUF, so writing a line cannot block after select() has reported the pipe as
+writable.
 """
 
 

@@ -82,7 +82,10 @@ def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str,
 
 
 def _ttls(text: str) -> dict[str, int]:
-    """Parse ``--dns-ttl`` into TTLs by service name. The key for the default TTL is ""."""
+    """Parse ``--dns-ttl`` into a map from service name to TTL.
+
+    The default TTL is stored under the empty string.
+    """
     ttls: dict[str, int] = {}
     for item in filter(None, text.split(",")):
         service, named, seconds = item.rpartition("=")
@@ -169,7 +172,7 @@ API_OPTIONS: Final = (
         "sites",
         multiple=True,
         metavar="NAME=HOST:PORT",
-        help="Follow another site, and fail over to its instances when no local instance is "
+        help="Watch another site, and fail over to its instances when no local instance is "
         "healthy. For a secured site, use NAME=@FILE, where FILE contains a connection "
         "string from 'waypost allow' at that site. Can be repeated.",
     ),
@@ -278,7 +281,7 @@ API_OPTIONS: Final = (
         type=_networks,
         metavar="CIDR[,CIDR]",
         help="The networks that health checks and reachability probes may connect to, or "
-        "'none'. On a node that listens beyond loopback, the source address of a "
+        "'none'. If other machines can reach this node, the source address of a "
         "registration is also allowed. Link-local addresses and cloud metadata services "
         "are always blocked.",
     ),
@@ -346,10 +349,10 @@ def api_arguments(
 
 
 def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
-    """Parse the ``--site`` values into connection strings by site name.
+    """Parse the ``--site`` values into a map from site name to connection string.
 
-    One value can list several sites, as in ``b=HOST,HOST,c=@FILE``, because a table in the
-    configuration file is converted to that form.
+    A single value may list several sites, as in ``b=HOST,HOST,c=@FILE``. A table of sites in the
+    configuration file is passed to this function in that form.
     """
     sites: dict[str, str] = {}
     for text in (each for option in given if option for each in re.split(r",(?=[\w-]+=)", option)):
@@ -390,8 +393,8 @@ def etcd_settings(
 ) -> EtcdSettings:
     """Build the etcd settings from the ``--etcd`` options.
 
-    A cluster member can have credentials without endpoints. It uses them if the cluster later
-    switches to etcd.
+    A cluster member may be given etcd credentials but no endpoints. The member uses those
+    credentials if the cluster later switches to the etcd engine.
     """
     password_file = access.pop("etcd_password_file")
     if any((*access.values(), password_file)) and not (etcd or is_member):

@@ -28,7 +28,10 @@ CHECK_EVERY_S: Final = 0.2
 The interval is short so that a new leader takes over quickly.
 """
 RESTART_S: Final = 2.0
-"""The delay before restarting a failed sync, which prevents a tight crash loop."""
+"""The delay before restarting a failed sync process.
+
+The delay prevents a tight loop if the process keeps crashing.
+"""
 SYNC_OPTIONS: Final = tuple(
     click.option(name, multiple=True, metavar="URL", help=text)
     for name, text in (
@@ -50,15 +53,16 @@ class _Event(msgspec.Struct, frozen=True):
 
 
 def take_syncs(options: dict[str, Any]) -> list[list[str]]:
-    """Remove the sync options from ``options`` and return the command arguments for each sync.
+    """Remove the sync options from ``options``, and convert them to ``waypost sync`` arguments.
 
-    Raise ``Invalid`` if a URL is not valid.
+    Return one argument list for each sync. Raise ``Invalid`` if a URL is not valid.
     """
     syncs = [
         [*arguments, url]
         for option, arguments in _ARGUMENTS.items()
         for urls in options.pop(option)
-        # A list of URLs in waypost.toml is passed here as one comma-separated string.
+        # Split the value, because a list of URLs in waypost.toml arrives here as one
+        # comma-separated string.
         for url in re.split(r",(?=\w+://)", urls)
     ]
     for *_, url in syncs:
@@ -70,10 +74,10 @@ def take_syncs(options: dict[str, Any]) -> list[list[str]]:
 
 
 class OwnedSync:
-    """A sync that runs on only one node of the cluster at a time.
+    """Runs ``waypost sync`` as a child process on only one node of the cluster at a time.
 
-    That node is the leader or, with the etcd engine, the node that is responsible for expiring
-    leases.
+    The sync normally runs on the leader. With the etcd engine, it runs on the node that is
+    responsible for expiring leases.
     """
 
     def __init__(self, node: Node, native_address: str, arguments: list[str]) -> None:
@@ -102,9 +106,10 @@ class OwnedSync:
             await asyncio.sleep(CHECK_EVERY_S)
 
     def _access(self) -> str:
-        """Return the child's connection string, or an empty string if this node must not sync.
+        """Return the connection string that the sync process should use to reach this node.
 
-        The connection string changes when the cluster secret is rotated.
+        Return an empty string if this node must not run the sync. The connection string changes
+        when the cluster secret is rotated.
         """
         node = self._node
         is_on_etcd = node.engine.status.role == "member"

@@ -89,7 +89,7 @@ class IdentityTable:
             is_allowed = not ((self.has_admin or is_mixed) and kinds & _ADMIN_COMMANDS)
         if is_allowed:
             return None
-        return Refused(Denied.code, "The registry is secured, but the write has no identity.")
+        return Refused(Denied.code, "The registry is secured, so this write requires a token.")
 
 
 def is_lasting_admin(identity: Identity) -> bool:

@@ -318,9 +318,9 @@ class EtcdClient:
             self.cluster_id = header.cluster_id
         elif header.cluster_id != self.cluster_id:
             raise CorruptData(
-                f"etcd at {self.endpoint} belongs to cluster {header.cluster_id:x}, but the log "
-                f"is in cluster {self.cluster_id:x}. The etcd cluster was replaced or restored, "
-                "so check the endpoints."
+                f"etcd at {self.endpoint} belongs to cluster {header.cluster_id:x}, but this "
+                f"registry's data is in cluster {self.cluster_id:x}. The etcd cluster may have "
+                "been replaced or restored from a backup. Check the etcd endpoints."
             )
 
     def _translate_error(self, call: "grpc.Call", number: int) -> WaypostError:
