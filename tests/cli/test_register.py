@@ -420,8 +420,16 @@ def test_the_registry_looks_for_itself_where_a_check_says(
         (("--check", "htp=/x"), "--check", "Use http=/PATH, tcp or grpc=SERVICE"),
         (("--check", "http="), "--check", "as in --check http=/health"),
         (("--check", "http=health"), "--check", "Use a URL that starts with http://"),
-        (("--check", "tcp", "--check-interval", "200ms"), "--check-interval", "between 1 s and 24 h"),
-        (("--check", "tcp", "--check-timeout", "25h"), "--check-timeout", "between 0.001 s and 24 h"),
+        (
+            ("--check", "tcp", "--check-interval", "200ms"),
+            "--check-interval",
+            "between 1 s and 24 h",
+        ),
+        (
+            ("--check", "tcp", "--check-timeout", "25h"),
+            "--check-timeout",
+            "between 0.001 s and 24 h",
+        ),
     ],
 )
 def test_a_check_that_cannot_be_is_refused_with_its_option_and_a_remedy(

@@ -18,7 +18,7 @@ async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) ->
             await consumer.register("orders", port=1, id="a")
             await (orders := consumer.service("orders")).ready()
             provider = await Session.open(others[0])
-            with pytest.raises(waypost.Invalid, match="open_s must be between .* but is nan"):
+            with pytest.raises(waypost.Invalid, match=r"open_s must be between .* but is nan"):
                 await provider.request(
                     wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan")))
                 )

@@ -277,8 +277,7 @@ def _open(
         lineage = cluster_id if begun is None else begun.lineage
         # Report the lineage to clients as the cluster id. After a disaster recovery, clients then
         # see a new id and discard their cached revisions.
-        known_as = f"{lineage:016x}"
-        node = new_node(known_as, catalog)
+        node = new_node(f"{lineage:016x}", catalog)
         applied = boot.snap.index
         member_time = MemberTime(clock)
         taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
