@@ -36,23 +36,26 @@ class StateMachine(Protocol):
     """The state machine to which the driver applies committed entries."""
 
     def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
-        """Apply the batch at ``index``. The request id is 0 unless this node proposed the batch."""
+        """Apply the committed batch at ``index``.
+
+        ``request_id`` identifies the request if this node proposed the batch, and is 0 otherwise.
+        """
         ...
 
     def caught_up(self, request_id: RequestId) -> None:
-        """Complete a read, now that every entry that it must observe has been applied."""
+        """Complete a pending read. All entries that the read must observe have been applied."""
         ...
 
 
 class Environment(Protocol):
-    """A node's disk, network and timers, and its callbacks for driver events."""
+    """The disk, network, timer and event callbacks that a node provides to the driver."""
 
     def send(self, messages: tuple[tuple[Nid, PeerMessage], ...]) -> None:
         """Send messages to other nodes. Delivery is best effort."""
         ...
 
     def write(self, write: Write) -> None:
-        """Start a disk write, and call ``Member.persisted`` once it is durable."""
+        """Start a disk write, and call ``Member.persisted`` once the write is durable."""
         ...
 
     def send_snapshot(self, nid: Nid, index: Index) -> None:
@@ -60,7 +63,7 @@ class Environment(Protocol):
         ...
 
     def load(self, snap: SnapshotMeta) -> None:
-        """Start loading a local snapshot, and call ``Driver.loaded`` when it is loaded."""
+        """Start loading a snapshot from disk, and call ``Driver.loaded`` when done."""
         ...
 
     def moved(self, status: MemberStatus) -> None:
@@ -72,7 +75,10 @@ class Environment(Protocol):
         ...
 
     def changed(self, status: MemberStatus) -> None:
-        """Handle a status change. Unlike ``moved``, this is called at the end of the step."""
+        """Handle a change in the member's status after the driver has processed the step.
+
+        In contrast, ``moved`` is called before the step's entries are applied.
+        """
         ...
 
     def not_committed(self, done: Done) -> None:
@@ -84,7 +90,7 @@ class Environment(Protocol):
         ...
 
     def read_failed(self, request_id: RequestId) -> None:
-        """Handle a read that no quorum confirmed."""
+        """Handle a read that failed because a quorum did not confirm it."""
         ...
 
     def not_applied(self, error: Exception) -> None:
@@ -92,7 +98,10 @@ class Environment(Protocol):
         ...
 
     def retired(self) -> None:
-        """Handle this node's removal from the cluster. No peer needs its data any longer."""
+        """Handle this node's removal from the cluster.
+
+        This is called once the remaining members no longer need any data from this node.
+        """
         ...
 
     def settled(self) -> None:
@@ -101,7 +110,7 @@ class Environment(Protocol):
 
 
 class Driver:
-    """Executes the steps of one member."""
+    """Performs the work that a ``Member`` requests, such as disk writes and sending messages."""
 
     def __init__(
         self,
@@ -114,8 +123,8 @@ class Driver:
     ) -> None:
         """Create a driver for a state machine that has applied the log up to index ``applied``.
 
-        ``pump`` is called when no step is pending. It does the environment's other work and returns
-        True if that may have produced new steps.
+        The driver calls ``pump`` whenever it has no steps left to run. That callback performs any
+        other pending work, and returns True if the driver should check for new steps.
         """
         self.member = member
         self.applied = applied
@@ -123,7 +132,7 @@ class Driver:
         self.applied_bytes = 0
         """The number of log bytes applied since this counter was last reset."""
         self.status = member.status
-        """The most recent status that the member reported. Its log indexes may be out of date."""
+        """The last status that the member reported. The log indexes in this status may be stale."""
         self.is_over = False
         """True once the driver has stopped executing steps."""
         self._environment = environment
@@ -131,7 +140,7 @@ class Driver:
         self._pump = pump
         self._now: Ns = 0
         self._is_running = False
-        # The request id of each committed batch that this node proposed, by log index.
+        # Maps the log index of each committed local proposal to its request id.
         self._request_ids: dict[Index, RequestId] = {}
         self._loading: SnapshotMeta | None = None
         self._backlog: deque[Step] = deque()
@@ -147,9 +156,11 @@ class Driver:
         return 0 if self._loading is None else self._loading.index
 
     def run(self, now: Ns) -> None:
-        """Execute all pending steps. ``now`` must be the last time passed to the member.
+        """Execute all pending steps.
 
-        A callback that passes a later time to the member must call ``run`` again with that time.
+        ``now`` must be the timestamp that was most recently passed to the member. If a callback
+        passes a later timestamp to the member, the callback must also call ``run`` with that
+        timestamp.
         """
         self._now = now
         if self._is_running:

@@ -9,7 +9,11 @@ from waypost._consensus.core.messages import Promise
 
 
 class Campaign:
-    """An election for ``ballot``. If ``is_pre`` is set, it is only a pre-vote."""
+    """The state of one election, in which a candidate collects promises (votes) for ``ballot``.
+
+    If ``is_pre`` is True, the election is a pre-vote, which only tests whether the candidate could
+    win.
+    """
 
     __slots__ = ("ballot", "commit", "is_pre", "promises")
 
@@ -24,7 +28,7 @@ class Campaign:
         self.promises: dict[Nid, Promise] = {}
 
     def take(self, src: Nid, promise: Promise) -> bool:
-        """Record a promise. Return False if it is a rejection or belongs to another attempt."""
+        """Record a vote. Return False if the vote was denied or belongs to a different election."""
         if promise.ballot != self.ballot or promise.pre != self.is_pre or not promise.ok:
             return False
         self.promises.setdefault(src, promise)

@@ -101,7 +101,7 @@ RequestId = int
 FOREVER: Ns = (1 << 63) - 1
 
 Message = CoreMessage
-"""A message between cores. The driver delivers it without inspecting it."""
+"""A message from one consensus core to another. The driver treats the message as opaque."""
 
 Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"]
 """The role of a node. ``pre`` means that the node is running a pre-vote.
@@ -121,7 +121,8 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
     suspect: bool = False
     """True if the disk may have lost votes or acknowledged entries.
 
-    The node does not vote again until it has caught up with the leader.
+    While this flag is set, the node does not vote. The flag is cleared once the node has caught up
+    with the leader.
     """
 
 
@@ -172,18 +173,22 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class Boot(msgspec.Struct, frozen=True, gc=False):
-    """The state recovered from disk at startup, including which parts of it are damaged."""
+    """The state recovered from disk at startup, including the indexes of damaged entries."""
 
     hard: HardState = HardState()
     snap: SnapshotMeta = NO_SNAPSHOT
     entries: tuple[Entry, ...] = ()
     """The contiguous log entries after ``snap``."""
     faulty: tuple[Index, ...] = ()
-    """The indexes of entries that were durable but are now unreadable. A peer must resend them."""
+    """The indexes of entries that were written to disk but can no longer be read.
+
+    These entries must be fetched again from a peer.
+    """
     epoch: Epoch | None = None
-    """The newest epoch started on this node, or None if its record is missing or unreadable."""
+    """The latest epoch started on this node, or None if its record is unreadable or missing.
+    """
     left: Epoch | None = None
-    """An epoch newer than ``epoch`` that this node has learned of but not started."""
+    """A later epoch that this node has been notified of but has not started yet, or None."""
 
     @property
     def suspect(self) -> bool:
@@ -204,13 +209,17 @@ class Status(msgspec.Struct, frozen=True, gc=False):
     """The index of the committed Seal entry that ended this epoch, or 0 if the epoch is still open.
     """
     fresh: Ns = FOREVER
-    """The time as of which the local state is known to be up to date, on the ``now`` clock.
+    """The latest time at which the local state was known to be up to date.
 
-    For a leader, this is the send time of the newest heartbeat that a quorum has acknowledged, or 0
-    if there is no such heartbeat yet.
+    On a leader, this is the send time of the latest heartbeat that a quorum has acknowledged, or 0
+    if no heartbeat has been acknowledged yet. The value uses the same clock as the ``now``
+    arguments.
     """
     matches: tuple[tuple[Nid, Index], ...] = ()
-    """The highest index known to be durable on each other member. Only a leader sets this field."""
+    """For each other member, the highest log index that the member is known to have on disk.
+
+    Only a leader sets this field.
+    """
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
@@ -228,7 +237,8 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     index: Index = 0
     hint: Nid = 0
     why: WaypostError | None = None
-    """The reason for a refusal, if a specific reason is available."""
+    """The error that explains why the proposal was rejected, or None if there is no specific error.
+    """
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
@@ -238,12 +248,18 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     """The commit index. The driver applies the entries up to this index and then calls ``applied``.
     """
     send: tuple[tuple[Nid, Message], ...] = ()
-    """Messages that may be sent immediately. They may be reordered, duplicated or dropped."""
+    """The messages that the driver may send immediately, as (recipient, message) pairs.
+
+    The protocol tolerates messages being reordered, duplicated or dropped.
+    """
     write: Write | None = None
     """A write to submit to the disk. The driver calls ``persisted`` once the write is durable."""
     done: tuple[Done, ...] = ()
     reads: tuple[tuple[RequestId, Index], ...] = ()
-    """Confirmed reads. Each read may be served as soon as its index has been applied."""
+    """The confirmed reads, as (request id, log index) pairs.
+
+    The driver may serve a read once the state machine has applied the entries up to that index.
+    """
     reads_failed: tuple[RequestId, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
@@ -287,11 +303,17 @@ class Core(Protocol):
         ...
 
     def read(self, now: Ns, request_id: RequestId) -> None:
-        """Request an index for a linearizable read. Several reads may share one request."""
+        """Request the log index at which a linearizable read can be served.
+
+        The driver may use one request for several client reads.
+        """
         ...
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Transfer leadership to ``to`` if this node is the leader. ``Status`` shows the result."""
+        """Transfer leadership to node ``to``, if this node is the leader.
+
+        If the transfer succeeds, ``status`` reports the new leader.
+        """
         ...
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
@@ -330,7 +352,10 @@ class Core(Protocol):
         ...
 
     def set_disk_space(self, ok: bool) -> None:
-        """Report whether the disk has free space. While it is full, new proposals are rejected."""
+        """Report whether the disk has free space.
+
+        The core rejects proposals while the disk is full.
+        """
         ...
 
     def ready(self) -> Ready | None:

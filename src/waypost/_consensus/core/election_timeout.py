@@ -20,15 +20,14 @@ PAUSE_FACTOR: Final = 3
 The factor leaves a safety margin, so that a somewhat longer pause does not trigger an election.
 """
 LONGEST: Final = 5
-"""The maximum timeout, as a multiple of the configured timeout.
+"""The maximum election timeout, as a multiple of the configured timeout.
 
-The cap limits how long failover takes when the leader has really failed.
+Without this cap, a series of long pauses could delay failover indefinitely.
 """
 SAMPLES_MAX: Final = 64
-"""The length of the window in which pauses are measured, as a multiple of the configured timeout.
+"""How long a pause is remembered, as a multiple of the configured election timeout.
 
-A pause is remembered for at least one window, so the timeout stays raised between occasional
-pauses.
+The period is long so that the election timeout does not shrink again between occasional pauses.
 """
 
 
@@ -43,12 +42,12 @@ class ElectionTimeout:
         self._before: Ns = 0
         self._until: Ns = 0
         self.limit: Ns = election
-        """The current timeout. It is never less than the configured timeout."""
+        """The current election timeout, which is never less than the configured timeout."""
 
     def note_pause(self, silence: Ns, now: Ns) -> None:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""
         if silence > LONGEST * self._election:
-            return  # A gap this long is an outage, so it must not raise the timeout.
+            return  # Ignore the gap, because it indicates an outage rather than a pause.
         if now >= self._until:
             self._before, self._worst = self._worst, 0
             self._until = now + SAMPLES_MAX * self._election

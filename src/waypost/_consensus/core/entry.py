@@ -38,13 +38,18 @@ Ns = int
 Index = int
 """The position of an entry in the log, starting at 1."""
 Nid = int
-"""A node id, chosen randomly when the data directory is created and never reused. 0 means no node.
+"""A node id. The value 0 means no node.
+
+Each id is chosen randomly when the node's data directory is created, and is never reused.
 """
 
 KIND_BATCH = 0
 KIND_SEAL = 1
 KIND_NOOP = 2
-"""An empty entry. A new leader appends one in order to commit the entries of earlier terms."""
+"""The kind of an empty (no-op) entry.
+
+A new Raft leader appends a no-op entry in order to commit the entries of earlier terms.
+"""
 LOCAL_KINDS = 0x80
 """The lowest frame kind that is reserved for local write-ahead log records.
 
@@ -52,9 +57,9 @@ Unlike log entries, these records are never sent to other nodes.
 """
 
 HEADER_BYTES = 48
-"""The size of a frame header, which is fixed by the layout in the module docstring."""
+"""The size of a frame header in bytes. The module docstring describes the header layout."""
 PAYLOAD_BYTES_MAX = 64 << 20
-"""The maximum payload size. It bounds the memory that a single frame can require."""
+"""The maximum size of a payload. The limit bounds the memory needed to read a single frame."""
 
 _TAIL = struct.Struct("<IIBBHQQQII")
 _HEADER = struct.Struct("<IIIBBHQQQII")
@@ -89,7 +94,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def payload(self) -> memoryview:
-        """A zero-copy view of the proposed bytes."""
+        """A zero-copy view of the entry's payload."""
         frame = self.frame
         assert frame, f"Entry {self.index} is unreadable and must be repaired before it is applied."
         return memoryview(frame)[
@@ -98,7 +103,10 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def chain(self) -> int:
-        """The header checksum, which the next entry stores as ``prev``."""
+        """The checksum of this entry's header.
+
+        The next entry stores the checksum in its ``prev`` field.
+        """
         return int.from_bytes(self.frame[:4], "little")
 
     @property
@@ -126,7 +134,7 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode(index: Index, ballot: Ballot, kind: int, payload: bytes, prev: int) -> Entry:
-    """Create an entry. This is the only place where the payload is copied and checksummed."""
+    """Create a log entry by encoding ``payload`` as a checksummed frame."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise Invalid(
             f"The payload has {len(payload)} bytes, but the limit is {PAYLOAD_BYTES_MAX}. Propose "
@@ -174,7 +182,7 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> FrameHeader | None:
 
 
 def parse(frame: bytes) -> Entry:
-    """Decode and verify an entry's frame. Raise ``CorruptData`` if it is invalid."""
+    """Decode a frame into a log entry. Raise ``CorruptData`` if the frame is invalid."""
     header = header_at(frame)
     if header is None:
         raise CorruptData(

@@ -16,11 +16,11 @@ from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node's name and the native-protocol address at which other nodes reach it."""
+    """A node's name and the address that other nodes use to connect to the node."""
 
     name: str
     address: str
-    """The address as ``host:port``. It may be empty in a single-node cluster."""
+    """The address as ``host:port``. In a single-node cluster, the address may be empty."""
     key: bytes = b""
     """The SHA-256 hash of the node's public key, or empty if the cluster has no secret."""
 
@@ -43,7 +43,7 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A section of the log with a fixed membership and consensus engine."""
 
     lineage: int
-    """A random id for the cluster's history.
+    """A random id that distinguishes this cluster's log from unrelated or diverged logs.
 
     A new id is generated when an operator forces a new epoch after a loss of quorum.
     """
@@ -52,13 +52,13 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     members: dict[Nid, Peer]
     """The voting nodes (at least one). All other nodes replicate the log as learners."""
     first: Index
-    """The index of the epoch's first entry. The entry before it ended the previous epoch."""
+    """The log index of the first entry in this epoch."""
     first_leader: Nid = 0
     seal_ballot: Ballot = NO_BALLOT
     """The ballot of the previous epoch's last entry, or ``NO_BALLOT`` for the first epoch.
     """
     sources: dict[Nid, Peer] = {}
-    """The members of the previous epoch, from which new members fetch the log."""
+    """The members of the previous epoch. New members fetch the existing log from these nodes."""
     settings: dict[str, str] = {}
 
     @property
@@ -98,7 +98,7 @@ def after(epoch: Epoch, seal: Index, ballot: Ballot, proposed: Proposed) -> Epoc
 
     ``ballot`` is the ballot of that entry, and ``proposed`` is its decoded payload.
     """
-    assert proposed.number == epoch.number + 1, "A Seal must describe the next epoch."
+    assert proposed.number == epoch.number + 1, "A Seal entry must describe the next epoch."
     return Epoch(
         epoch.lineage,
         proposed.number,

@@ -45,10 +45,10 @@ from waypost._consensus.core.settings import Settings
 from waypost.errors import CorruptData, Invalid, WaypostError
 
 TAKEN_WITHIN: Ns = 3_000_000_000
-"""How long a request may wait to be submitted to the external log.
+"""The maximum time that a request may be queued before it is submitted to the external log.
 
-A request that waits longer is rejected, so that its caller gets a definite failure instead of
-blocking for the duration of an outage.
+After this time, the request is rejected. During an outage, callers therefore get an error instead
+of blocking until the outage ends.
 """
 
 
@@ -56,7 +56,10 @@ class ExternalRequest(msgspec.Struct, frozen=True, gc=False):
     """An append or read request for the external log."""
 
     number: int
-    """The request number, which the adapter passes back with the result."""
+    """A number that identifies the request.
+
+    The adapter includes the number when it reports the result.
+    """
     kind: int | None
     """The kind of entry to append, or None for a read."""
     payload: bytes
@@ -77,7 +80,10 @@ class ExternalCore:
         self._me = me
         self._first = epoch.first
         self._opening = 0
-        """The number of the pending request that appends the epoch's first, empty entry, or 0."""
+        """The number of the pending request to append the epoch's first entry, or 0 if none.
+
+        Every epoch starts with an empty entry.
+        """
         self._others = tuple(sorted(nid for nid in epoch.members if nid != me))
         self._ballot = Ballot(epoch.number, 1, 0)
         self._settings = settings
@@ -99,7 +105,7 @@ class ExternalCore:
         self._writing: list[tuple[Seq, Index]] = []
         self._last_number = 0
         self._outbox: list[ExternalRequest] = []
-        self._pending: dict[int, _PendingRequest] = {}  # oldest first
+        self._pending: dict[int, _PendingRequest] = {}  # Ordered from oldest to newest.
         self._waiting_bytes = 0
         self._has_space = True
         self._fresh: Ns = 0
@@ -121,13 +127,13 @@ class ExternalCore:
 
     @property
     def chain(self) -> int:
-        """The header checksum of the last entry, which identifies a snapshot at that entry."""
+        """The header checksum of the last entry in the local log."""
         return self._log.chain
 
     def holds(self, index: Index, kind: int, payload: bytes) -> bool:
-        """Return True if the entry at ``index`` has this kind and payload.
+        """Return True if the entry at ``index`` has the given kind and payload.
 
-        The result is also True if the entry is not in memory, because it cannot be compared then.
+        An entry that is not in memory cannot be compared, so it is assumed to match.
         """
         if not self._log.base < index <= self._log.last:
             return True
@@ -165,7 +171,7 @@ class ExternalCore:
             self._status_is_due = True
             self._outbox.clear()
             for each, request in list(self._pending.items()):
-                if not request.is_read:  # Pending reads are retried in the next epoch.
+                if not request.is_read:  # Pending reads will be retried in the next epoch.
                     self._settle(each, "lost")
 
     def completed(
@@ -215,7 +221,10 @@ class ExternalCore:
 
     @property
     def status(self) -> Status:
-        """The current progress. Every member reports itself as leader, because all may append."""
+        """The status of this member.
+
+        The role is always ``leader``, because every member may append to the external log.
+        """
         log = self._log
         return Status(
             role="leader",
@@ -234,12 +243,13 @@ class ExternalCore:
         self._see(now)
         if now >= self._beat:
             self._beat = now + self._settings.election // 2
-            # This ack only reports this node's progress and does not respond to a heartbeat, so its
-            # round number is 0.
+            # This ack is a progress report, not a response to a heartbeat. Its heartbeat round
+            # number is therefore 0.
             ack = Ack(self._ballot, True, self._durable, self._log.last, 0, sent=now)
             self._send += [(nid, ack) for nid in self._others]
             if self._log.last < self._first and not self._opening:
-                # Reporting the status makes this node propose the epoch's first entry again.
+                # The epoch's first entry is still missing. Report the status again, which prompts
+                # the caller to propose that entry again.
                 self._status_is_due = True
         while self._outbox and self._pending[self._outbox[0].number].until <= now:
             self._settle(self._outbox.pop(0).number, "refused")
@@ -280,8 +290,8 @@ class ExternalCore:
             return
         is_opening = kind == KIND_BATCH and not payload
         if is_opening and (self._opening or self._log.last >= self._first):
-            # An empty batch only serves as the epoch's first entry. Reject it, because that entry
-            # is already pending or committed.
+            # An empty batch is only used as the first entry of an epoch. That entry is already
+            # pending or committed, so reject this duplicate.
             self._done.append(Done(request_id, "refused", 0, self._me))
             return
         self._last_number += 1
@@ -303,7 +313,7 @@ class ExternalCore:
         )
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
-        """Ignore the exit of a peer, because this core has no leader that could need replacing."""
+        """Ignore the exit of a peer. This core has no leader, so no election is needed."""
         self._see(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
@@ -356,13 +366,15 @@ class ExternalCore:
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:  # noqa: ARG002
         """Ignore the result of a snapshot transfer.
 
-        This core never sends snapshots, so the core of an earlier epoch must have started the
-        transfer.
+        This core never sends snapshots, so the result belongs to a transfer from an earlier epoch.
         """
         self._see(now)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Reject proposals while the disk is full. Committed entries are still stored."""
+        """Record whether the disk has free space.
+
+        While the disk is full, this core rejects new proposals but still stores committed entries.
+        """
         self._has_space = ok
 
     def ready(self) -> Ready | None:

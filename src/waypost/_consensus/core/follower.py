@@ -45,22 +45,25 @@ class Follower:
         self.is_synchronised = False
         """True if this follower may acknowledge entries.
 
-        In Raft, this is true as soon as the follower has a leader. In Paxos, the follower must
-        first have all entries that the leader had when it was elected.
+        A Raft follower may do so as soon as it has a leader. A Paxos follower must first receive
+        all entries that were in the leader's log at the time of the election.
         """
-        # A leader always has every committed entry, so its log is known to match the local log up
-        # to the local commit index.
+        # The leader has every committed entry. The two logs therefore match at least up to this
+        # node's commit index.
         self.verified: Index = state.commit
         self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))
         self._round = 0
         self._acked: Index = 0
         self._is_ack_due = False
-        self._is_ack_urgent = False  # Send the ack without waiting for pending writes.
-        self._is_probed = False  # The leader is probing for the last common entry.
+        self._is_ack_urgent = False  # If True, the ack does not wait for disk writes.
+        self._is_probed = False  # True while the leader is searching for a common entry.
         self._hint: Index | None = None
 
     def on_append(self, message: Append) -> None:
-        """Process the heartbeat fields of an ``Append`` message. The caller handles its entries."""
+        """Process the heartbeat fields of an ``Append`` message.
+
+        The caller is responsible for appending the entries in the message.
+        """
         state = self._state
         state.election_timeout.note_pause(state.now - self.last_contact, state.now)
         self.last_contact = state.now
@@ -83,9 +86,9 @@ class Follower:
         self.verified = max(self.verified, end)
 
     def reject(self, prev: Index, ballot: Ballot) -> None:
-        """Reject an ``Append`` message because the local log lacks the entry that precedes it.
+        """Reject an ``Append`` message because the local log does not match at index ``prev``.
 
-        The rejection includes a hint, so that the leader can retry from an earlier index.
+        The rejection includes an earlier index from which the leader can retry.
         """
         state = self._state
         self._hint = max(state.log.hint(prev, ballot), min(state.commit, prev))
@@ -93,7 +96,7 @@ class Follower:
 
     @property
     def match(self) -> Index:
-        """The highest index that may be acknowledged."""
+        """The highest log index that this follower may acknowledge to the leader."""
         return min(self.verified, self._state.durable) if self.is_synchronised else 0
 
     def persisted(self) -> None:
@@ -131,8 +134,8 @@ class Follower:
         if not self.leader:
             return
         state = self._state
-        # The leader treats an ack as a promise not to follow an older leader. Send it only once the
-        # hard state is on disk, so that the promise survives a crash.
+        # By sending an ack, this node promises not to follow an older leader. The promise must
+        # survive a crash, so send the ack only after the hard state has been written to disk.
         if (
             self._is_ack_due
             and state.journal.hard_state_is_durable

@@ -18,9 +18,9 @@ from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
 _COMMITS_PER_NOTE = 1024
-"""The number of entries by which the commit index on disk may lag behind the actual value.
+"""The number of entries by which the commit index on disk may lag behind the one in memory.
 
-The stored commit index only speeds up a restart, so it does not need to be written often.
+The commit index is stored only to speed up a restart, so infrequent writes are sufficient.
 """
 
 
@@ -49,7 +49,8 @@ class Journal:
     def __init__(self, log: Log, hard: HardState) -> None:
         self._log = log
         self.promised = hard.promised
-        """The highest ballot promised. In Raft, this is (currentTerm, votedFor)."""
+        """The highest ballot that this node has promised. In Raft, this is (currentTerm, votedFor).
+        """
         self.accepted = hard.accepted
         self.suspect = hard.suspect
         self.seq: Seq = 0
@@ -96,16 +97,16 @@ class Journal:
             self.note_hard_state()
 
     def accept(self, ballot: Ballot) -> None:
-        """Record that the local log matches the log of the leader of ``ballot``.
+        """Record that the local log is in sync with the leader of ``ballot``.
 
-        Only Paxos uses this.
+        This method is only used by Paxos.
         """
         assert self.accepted < ballot <= self.promised, f"{self.accepted}, {self.promised}"
         self.accepted = ballot
         self.note_hard_state()
 
     def trust(self) -> None:
-        """Clear the suspect flag once the lost data has been recovered."""
+        """Mark the disk as reliable again, after any lost data has been recovered from peers."""
         self.suspect = False
         self.note_hard_state()
 
@@ -127,10 +128,9 @@ class Journal:
         self.doubt(index)
 
     def doubt(self, index: Index) -> None:
-        """Stop counting the entries from ``index`` onward as durable.
+        """Stop treating the entries from ``index`` onward as durable.
 
-        Writes that are already in flight do not make these entries durable again. Only a later
-        write does.
+        The entries become durable again only through a write that starts after this call.
         """
         self.durable = min(self.durable, index - 1)
         self._pending = deque((seq, min(last, index - 1), at) for seq, last, at in self._pending)
@@ -148,11 +148,11 @@ class Journal:
         self._is_restarted = True
 
     def hold(self, dst: Nid, message: Message) -> None:
-        """Hold ``message`` back until all changes recorded so far are durable."""
+        """Delay sending ``message`` until all changes recorded so far have been written to disk."""
         self._held.append((self.seq + 1 if self._is_due else self.seq, dst, message))
 
     def released(self) -> list[tuple[Nid, Message]]:
-        """Remove and return the held messages whose writes are now durable."""
+        """Remove and return the delayed messages that no longer have to wait for a disk write."""
         held = self._held
         if not held or held[0][0] > self.durable_seq:
             return []
@@ -168,8 +168,8 @@ class Journal:
             return None
         self.seq = seq = self.seq + 1
         log = self._log
-        # A write applies its entries before its snapshot. If the snapshot replaces the log, the
-        # entries that follow the snapshot must therefore wait for the next write.
+        # Within one write, the entries are stored before the snapshot. A snapshot that replaces the
+        # whole log would discard those entries, so defer them to the next write.
         last = self._written if self._is_restarted else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
         hard = None

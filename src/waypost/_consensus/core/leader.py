@@ -18,15 +18,17 @@ from waypost._consensus.core.quorum import reached
 from waypost._consensus.core.reads import ReadRounds
 
 _PROBE_BYTES_MAX = 16 << 10
-"""The maximum size of the entries in a probe (an append that tests where two logs match).
+"""The maximum total size of the entries in a probe.
 
+A probe is an ``Append`` message that tests whether a follower's log matches the leader's log.
 Probes usually succeed, so including entries saves a round trip. The limit is small so that a
 rejected probe wastes little bandwidth.
 """
 _SNAPSHOT_TIMEOUT = 4
-"""How many election timeouts to wait for a peer to acknowledge a snapshot after the transfer.
+"""How long to wait for a peer to acknowledge a snapshot, as a multiple of the election timeout.
 
-The wait is long because the peer needs time to install the snapshot, and resending it is expensive.
+The peer needs time to install the snapshot, and resending a snapshot is expensive, so the wait is
+long.
 """
 
 
@@ -58,7 +60,10 @@ class Leader:
         self._confirmed_when = now
         self.ballot = ballot
         self.barrier = barrier
-        """The minimum read index. It covers every entry that earlier leaders may have committed."""
+        """The lowest log index at which this leader may serve a read.
+
+        Every entry that an earlier leader may have committed is at or below this index.
+        """
         self._base = base
         self._counts_from = counts_from
         self._peers = {nid: Progress(nid, base + 1, now) for nid in state.peers}
@@ -70,14 +75,14 @@ class Leader:
         self._handed_over = False
         self._was_connected = True  # The value of is_connected at the last flush.
         self.retry_space: Ns = 0
-        """The earliest time at which to try again to transfer leadership while the disk is full."""
+        """The earliest time at which a leader with a full disk retries the leadership transfer."""
         self._begin_round()
 
     # Peer progress
 
     @property
     def matches(self) -> tuple[tuple[Nid, Index], ...]:
-        """The highest durable matching index of each peer."""
+        """For each peer, the highest log index that the peer has acknowledged as durable."""
         return tuple((peer.nid, peer.match) for peer in self._peers.values())
 
     @property
@@ -94,11 +99,11 @@ class Leader:
 
     @property
     def committed(self) -> Index:
-        """The highest index that is durable on a quorum, or 0 if it is below ``counts_from``."""
+        """The highest index stored on a quorum, or 0 if that index is below ``counts_from``."""
         state = self._state
         matches = [peer.match for peer in self._peers.values()]
-        # The leader counts itself toward the quorum only once its hard state is on disk. Until
-        # then, a crash could erase the record that it accepted these entries.
+        # The leader counts its own log toward the quorum only after its hard state is on disk.
+        # Before that, a crash could make the leader forget that it accepted these entries.
         matches.append(state.durable if state.journal.hard_state_is_durable else 0)
         index = reached(matches, state.quorum)
         return index if index >= self._counts_from else 0
@@ -127,16 +132,17 @@ class Leader:
         meeting = self._state.log.hint(ack.hint, ack.hint_ballot)
         refused = peer.next
         peer.probe(min(refused - 1, meeting + 1))
-        # If the next index did not decrease, the peer has rejected entries that it acknowledged
-        # earlier, which means that it is repairing its disk. Wait for the next heartbeat instead of
-        # retrying in a tight loop.
+        # If ``peer.next`` did not decrease, the peer has rejected entries that it acknowledged
+        # earlier. This happens while a peer repairs a damaged log. Wait for the next heartbeat
+        # instead of retrying in a tight loop.
         peer.is_paused = peer.next >= refused
         return peer.match > match
 
     def forget(self, src: Nid, hello: LogHello) -> None:
-        """Reset the progress of a peer that may have lost data, and reply with the last log index.
+        """Reset the replication progress of a peer that may have lost data.
 
-        The peer must catch up to that index before it votes again.
+        The reply contains the leader's last log index. The peer must catch up to that index before
+        it may vote again.
         """
         self._peers[src].forget()
         last = self._state.log.last
@@ -167,11 +173,12 @@ class Leader:
         # Step down if no quorum has responded for 1.5 election timeouts (CheckQuorum in Raft).
         if now - self.last_contact > state.election_timeout.limit * 3 // 2:
             return False
-        self._handed_over = False  # Resend any Handoff message, in case it was lost.
+        self._handed_over = False  # Resend the Handoff message, which may have been lost.
         if now >= self.target_until:
             self.target = 0
-        # A leader with a stalled disk must be replaced even if its heartbeats still arrive
-        # (hashicorp/raft#503). Try a leadership transfer first, then step down.
+        # A leader whose disk is stalled can still send heartbeats, so the followers would never
+        # replace it (see hashicorp/raft#503). Try to transfer leadership first, and step down if
+        # the stall continues.
         stalled = now - (now if state.journal.oldest is None else state.journal.oldest)
         if stalled > 2 * election:
             if stalled > 5 * election // 2:
@@ -196,7 +203,10 @@ class Leader:
     # Leadership transfer
 
     def transfer(self, to: Nid) -> None:
-        """Transfer leadership to ``to`` once it has caught up (Raft thesis, section 3.10)."""
+        """Start transferring leadership to node ``to`` (Raft thesis, section 3.10).
+
+        The transfer takes place once that node has caught up with the log.
+        """
         state = self._state
         self.target, self._handed_over = to, False
         self.target_until = state.now + state.settings.election

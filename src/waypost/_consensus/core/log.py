@@ -41,9 +41,12 @@ class Log:
         self._entries: list[Entry] = []
         self.faulty: list[Index] = []
         self.seal: Index = 0
-        """The index of the Seal entry that ends this epoch, or 0. The entry may be uncommitted."""
+        """The index of the Seal entry that ends this epoch, or 0 if the log has no such entry.
+
+        The entry is not necessarily committed.
+        """
         self.base: Index
-        """The index before the first entry in memory."""
+        """The index that immediately precedes the first entry held in memory."""
         self.base_ballot: Ballot
         self.restart(snap)
         self._entries += entries
@@ -67,7 +70,7 @@ class Log:
         return self.faulty[0] if self.faulty else FOREVER
 
     def ballot_at(self, index: Index) -> Ballot:
-        """Return the ballot of the entry at ``index``, which may be ``base``."""
+        """Return the ballot of the entry at ``index``. The lowest valid index is ``base``."""
         if index == self.base:
             return self.base_ballot
         assert self.base < index <= self.last, (
@@ -119,11 +122,11 @@ class Log:
             self._look_for_seal((entry,))
 
     def put(self, entries: Sequence[Entry]) -> None:
-        """Append entries from another member, truncating the log first if they overlap it."""
+        """Append entries from another member. If they overlap the log, truncate the log first."""
         first = entries[0].index
         before = first - self.base - 2
         known = self._entries[before] if before >= 0 else None
-        chain = known.chain if known else self._chain  # 0 if the previous entry is unreadable.
+        chain = known.chain if known else self._chain  # This is 0 for an unreadable entry.
         ballot = known.ballot if known else self.base_ballot
         for index, entry in enumerate(entries, first):
             if entry.index != index or (chain and entry.prev != chain) or entry.ballot < ballot:
@@ -160,7 +163,7 @@ class Log:
         del self.faulty[: bisect_right(self.faulty, upto)]
 
     def rebase(self, snap: SnapshotMeta) -> None:
-        """Drop the entries that ``snap`` covers, including damaged entries, and keep the rest."""
+        """Drop the entries that ``snap`` covers, even if they are damaged."""
         del self._entries[: snap.index - self.base]
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         del self.faulty[: bisect_right(self.faulty, snap.index)]
@@ -175,7 +178,7 @@ class Log:
         self.seal = snap.index if is_seal else 0
 
     def bytes_behind(self, upto: Index, bytes_max: int) -> Index:
-        """Return the lowest index from which the entries up to ``upto`` fit into ``bytes_max``."""
+        """Return the lowest index such that the entries up to ``upto`` fit in ``bytes_max``."""
         size = 0
         for entry in reversed(self._entries[: upto - self.base]):
             size += len(entry.frame)
@@ -198,8 +201,9 @@ class Log:
     def may_be(self, index: Index, chain: int) -> bool:
         """Return True if the damaged entry at ``index`` could have the header checksum ``chain``.
 
-        The result is True unless the entry's header or the next entry proves otherwise, because
-        keeping a doubtful entry is safer than discarding the durable entries after it.
+        The checksum is compared with the entry's own header or, if that is unreadable, with the
+        ``prev`` field of the next entry. If both are unreadable, a match is assumed, because a
+        mismatch would cause all later entries to be discarded.
         """
         ours = self.at(index)
         if not is_unknown(ours):
@@ -208,10 +212,9 @@ class Log:
         return after is None or is_unknown(after) or after.prev == chain
 
     def repair(self, entry: Entry) -> bool:
-        """Replace a damaged entry with ``entry``, a copy received from a peer.
+        """Replace a damaged entry with a copy received from a peer, and return True on success.
 
-        The copy is used only if a locally stored checksum proves that it is the same entry. Return
-        True if the entry was replaced.
+        The copy is accepted only if it matches a checksum in the local log.
         """
         index = entry.index
         position = bisect_left(self.faulty, index)

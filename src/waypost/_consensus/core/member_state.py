@@ -25,7 +25,7 @@ from waypost._consensus.core.settings import Settings
 
 
 class MemberState:
-    """The shared state of one member in one epoch."""
+    """The state that a member shares between its follower, candidate and leader roles."""
 
     __slots__ = (
         "_echo_shift",
@@ -79,7 +79,8 @@ class MemberState:
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
         self.repaired_from: Index = 0
-        """The lowest index that has been repaired in memory but not yet on disk, or 0."""
+        """The lowest index that has been repaired in memory but not yet on disk, or 0 if none.
+        """
         self.snap = boot.snap
         self.applied: Index = boot.snap.index
         hard = boot.hard
@@ -87,16 +88,16 @@ class MemberState:
         if (self.journal.promised, self.journal.accepted) != (hard.promised, hard.accepted):
             self.journal.note_hard_state()
         if committed > self.log.last:
-            # The log ends before an index that this node recorded as committed, so the disk has
-            # lost entries (compare etcd issue 10166).
+            # The log ends before an index that this node recorded as committed, so the disk must
+            # have lost entries. See etcd issue 10166.
             self.journal.distrust()
         self.commit: Index = min(committed, self.log.last)
-        """The highest index known to be stored on a quorum.
+        """The highest log index that a quorum is known to have stored.
 
-        It may be higher than the index of the Seal entry that ends the epoch.
+        This index can lie beyond the Seal entry that ends the epoch.
         """
         self.seen = self.journal.promised
-        """The highest ballot seen so far. A new campaign must use a higher ballot."""
+        """The highest ballot that this node has seen. A new election must use a higher ballot."""
         self.has_space = True
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
@@ -110,7 +111,8 @@ class MemberState:
     def visible(self) -> Index:
         """The highest index that may be applied to the state machine.
 
-        This is the commit index, unless the end of the epoch or a damaged entry comes first.
+        This is normally the commit index. It is lower if the epoch ends earlier or if an earlier
+        entry is damaged.
         """
         log = self.log
         return min(self.commit, log.seal or FOREVER, log.first_fault - 1)
@@ -128,15 +130,18 @@ class MemberState:
         return min(durable, self.repaired_from - 1) if self.repaired_from else durable
 
     def echo_of(self, timestamp: Ns) -> int:
-        """Encode a timestamp for a peer to echo back.
+        """Encode a timestamp that a peer will later send back to this node.
 
-        A random offset is added, so that values sent before a restart are not mistaken for current
-        timestamps.
+        Each process adds a different random offset, so that a timestamp sent before a restart is
+        not mistaken for a current one.
         """
         return timestamp + self._echo_shift
 
     def time_of_echo(self, echo: int) -> Ns:
-        """Decode an echoed timestamp. Return 0 if it was created before a restart."""
+        """Decode a timestamp that a peer sent back.
+
+        Return 0 if it predates this node's last restart.
+        """
         timestamp = echo - self._echo_shift
         return timestamp if self._started <= timestamp <= self.now else 0
 
@@ -145,7 +150,7 @@ class MemberState:
         self.outbox.append((dst, message))
 
     def note_ballot(self, ballot: Ballot) -> None:
-        """Track the highest ballot seen, which the next campaign must exceed."""
+        """Remember the highest ballot seen, so that the next election can use a higher one."""
         self.seen = max(self.seen, ballot)
 
     def repaired(self, index: Index) -> None:
@@ -153,7 +158,7 @@ class MemberState:
         self.repaired_from = min(index, self.repaired_from or index)
 
     def write_repairs(self) -> None:
-        """Rewrite the log from the first repaired entry once no damaged entries remain."""
+        """Write the repaired entries to disk, unless other entries are still damaged."""
         if self.repaired_from and not self.log.faulty:
             if self.repaired_from > self.log.base:
                 self.journal.rewrite(min(self.repaired_from, self.log.last + 1))
@@ -198,7 +203,8 @@ class MemberState:
             or (snap.index in log.faulty and log.may_be(snap.index, snap.chain))
         )
         if is_same and log.first_fault > snap.index:
-            # The log already has readable copies of all entries that the snapshot covers.
+            # The snapshot does not need to be loaded, because the log already contains intact
+            # copies of all entries that the snapshot covers.
             return True
         # Damaged entries must not count as durable until the snapshot is recorded on disk.
         missing = min(log.first_fault, self.repaired_from or FOREVER)
@@ -221,7 +227,7 @@ class MemberState:
         return True
 
     def drained(self) -> None:
-        """Clear the output that ``ready`` has returned."""
+        """Clear the pending output after the core has passed it to the driver."""
         for each in (
             self.outbox,
             self.proposals.done,

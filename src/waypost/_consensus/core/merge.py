@@ -40,7 +40,7 @@ def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...
     """
     log = state.log
     # Skip committed entries. They always match, and compaction may already have removed them from
-    # the local log (compare openraft issue 511).
+    # the local log. See openraft issue 511.
     end = first + len(frames)
     for index in range(max(first, min(state.commit, log.first_fault - 1) + 1), end):
         if index > log.last:

@@ -27,22 +27,25 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     pre: bool
     """True for a pre-vote, which does not change the voter's state."""
     accepted: Ballot
-    """The ballot used to compare the candidate's log with the voter's log.
+    """The ballot that shows how recent the candidate's log is.
 
-    In Raft, this is the ballot of the last entry. In Paxos, it is the ballot in which the log was
-    last accepted.
+    Raft uses the ballot of the last log entry. Paxos uses the latest ballot that the candidate has
+    accepted.
     """
     last: Index
     commit: Index
     force: bool = False
-    """True during a leadership transfer. Voters then grant the vote even if the leader is alive."""
+    """True if the election is part of a leadership transfer.
+
+    Voters may then grant their vote even though the current leader is still alive.
+    """
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """The response to ``Prepare``."""
 
     ballot: Ballot
-    """The requested ballot if ``ok``, otherwise the highest ballot that the voter has promised."""
+    """The requested ballot if the vote was granted, or else the voter's highest promised ballot."""
     pre: bool
     ok: bool
     accepted: Ballot
@@ -51,12 +54,14 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     first: Index = 0
     """The index at which ``suffix`` starts, or 0 if there is no suffix."""
     suffix: tuple[bytes, ...] = ()
-    """The voter's entries after the candidate's commit index, as encoded frames.
+    """The encoded entries in the voter's log that follow the candidate's commit index.
 
-    Only Paxos uses this field, and only if the voter's log is more recent than the candidate's.
+    Only Paxos uses this field, and only if the voter's log is more recent than the candidate's log.
     """
     withheld: bool = False
-    """True if ``suffix`` was omitted because it is compacted, unreadable or too long (Paxos only).
+    """True if the voter could not include its log entries in ``suffix`` (Paxos only).
+
+    This happens if the entries have been compacted, are unreadable or are too large.
     """
 
 
@@ -75,18 +80,19 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     the heartbeat was sent.
     """
     base: Index = 0
-    """The last index of the leader's log at the time of its election (Paxos only).
+    """The last index in the leader's log when the leader was elected (Paxos only).
 
-    A follower acknowledges no entries until its log matches up to this index.
+    A follower does not acknowledge any entries until it has replicated the log up to this index.
     """
     connected: bool = True
-    """False if the leader has lost its quorum, which allows other members to start an election."""
+    """False if the leader cannot reach a quorum. Other members may then start an election."""
     age: Ns = 0
-    """The time since a quorum last confirmed the leader, measured when this message was sent."""
+    """How long before sending this message the leader last confirmed its leadership with a quorum.
+    """
     echo: Ns = 0
     """The latest ``Ack.sent`` timestamp that the leader received from this follower.
 
-    The follower combines it with ``age`` to calculate how stale its state may be.
+    The follower uses this timestamp and ``age`` to calculate how stale the local state may be.
     """
 
 
@@ -94,24 +100,30 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The response to ``Append``."""
 
     ballot: Ballot
-    """The ballot of the ``Append`` message, or the sender's own ballot if that is higher."""
+    """The higher of the ``Append`` message's ballot and the ballot that the follower has promised.
+    """
     ok: bool
     match: Index
-    """The index up to which the sender's log is durable and matches the leader's log.
+    """The highest index up to which the follower's on-disk log matches the leader's log.
 
-    In Paxos, it is 0 until the sender has all entries up to ``Append.base``.
+    In Paxos, the value is 0 until the follower has all entries up to ``Append.base``.
     """
     held: Index
-    """The index up to which the sender's log matches the leader's log, whether durable or not."""
+    """The highest index up to which the follower's in-memory log matches the leader's log."""
     round: int
     """The latest ``Append.round`` received, or 0 if this ack must not count toward a quorum."""
     hint: Index = 0
-    """In a rejection, the highest index at which the logs may match. The leader retries after it.
+    """The highest index at which the two logs may still match, if the append was rejected.
+
+    The leader retries with the entries that follow this index.
     """
     hint_ballot: Ballot = NO_BALLOT
-    """The ballot of the entry at ``hint``. The leader skips its own entries with later ballots."""
+    """The ballot of the follower's entry at index ``hint``.
+
+    When the leader searches for a common entry, it skips entries with a higher ballot.
+    """
     sent: Ns = 0
-    """The sender's timestamp. The leader echoes it back without interpreting it."""
+    """The time at which the follower sent this ack. The leader returns it in ``Append.echo``."""
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
@@ -131,7 +143,7 @@ class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Handoff(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """A request from the leader to start an election immediately."""
+    """A request from the leader for the recipient to start an election immediately."""
 
     ballot: Ballot
 
@@ -154,7 +166,10 @@ class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False)
     nonce: int
     leads: bool
     last: Index
-    """The leader's last log index, which the recovering member must reach before it votes again."""
+    """The last index in the leader's log.
+
+    The recovering member must replicate the log up to this index before it may vote again.
+    """
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
@@ -165,7 +180,10 @@ class Repair(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 
 
 class Repaired(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The response to ``Repair``. The receiver verifies the frames against its own headers."""
+    """The response to ``Repair``, with copies of the requested entries.
+
+    The receiver verifies each copy against the checksums in its local log.
+    """
 
     ballot: Ballot
     frames: tuple[bytes, ...]

@@ -47,15 +47,15 @@ class PaxosCore(ReplicatedCore):
             return
         promise = self._promise(message)
         if message.pre:
-            # If the local log is more recent than the candidate's but cannot be included in a
-            # promise, reject the pre-vote. This member can then become the leader instead.
+            # Reject the pre-vote if this node has newer entries that it cannot send to the
+            # candidate. This node can then win the election instead.
             is_useful = not promise.withheld
             state.send(src, Promise(ballot, True, is_useful, promise.accepted, promise.last))
             return
         if ballot > state.journal.promised:
             self._defer_to(ballot)
-            # The candidate cannot use a promise that omits the log suffix, so such a promise must
-            # not delay this member's own election.
+            # Postpone this node's own election only if the promise is usable. The candidate ignores
+            # a promise that omits the voter's newer entries.
             if not promise.withheld:
                 self._reset_election_timer()
         state.journal.promise(ballot)
@@ -92,8 +92,8 @@ class PaxosCore(ReplicatedCore):
         for promise in promises:
             if not promise.withheld and (promise.accepted, promise.last) > best:
                 best, giver = (promise.accepted, promise.last), promise
-        # Ignore voters that have a more recent log but did not send it. Counting their promises
-        # could lose committed entries.
+        # Ignore voters that have newer entries but did not send them. If their promises were
+        # counted, the new leader could be missing committed entries.
         counted = [each for each in promises if (each.accepted, each.last) <= best]
         if len(counted) + 1 < state.quorum:
             return
@@ -143,10 +143,10 @@ class PaxosCore(ReplicatedCore):
         self._learn_commit(min(message.commit, follower.verified))
 
     def _synchronise(self, follower: Follower) -> None:
-        """Remove the entries not known to match the leader's log, and accept the leader's ballot.
+        """Accept the leader's ballot, and remove all entries that may differ from the leader's log.
 
-        Both changes go into one write. If only the ballot were stored, stale entries would count as
-        accepted in a ballot in which they were never proposed.
+        Both changes are stored in one atomic write. Otherwise, a crash could leave stale entries
+        that appear to have been accepted in the new ballot.
         """
         self._trim(follower.verified)
         self._state.journal.accept(follower.ballot)
@@ -163,5 +163,5 @@ class PaxosCore(ReplicatedCore):
             state.write_repairs()
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Return ``forgotten``, the highest ballot that this node may have promised before."""
+        """Return ``forgotten`` unchanged, because a Paxos node may safely repeat a promise."""
         return forgotten

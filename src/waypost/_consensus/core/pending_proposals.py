@@ -17,21 +17,21 @@ from waypost._consensus.core.log import Log
 
 
 class PendingProposals:
-    """The proposals of one member that have no result yet."""
+    """Tracks a member's proposals until their outcome is known."""
 
     __slots__ = ("_me", "_orphans", "_waiting", "deadline", "done", "uncommitted_bytes")
 
     def __init__(self, me: Nid) -> None:
         self._me = me
-        # (index, request id, payload size)
+        # Each item is (log index, request id, payload size).
         self._waiting: deque[tuple[Index, RequestId, int]] = deque()
         self._orphans: list[tuple[Index, Ballot, RequestId]] = []
         self.done: list[Done] = []
         self.uncommitted_bytes = 0
         self.deadline: Ns = FOREVER
-        """The time at which to stop waiting for proposals from an earlier leadership.
+        """The deadline for proposals that were still pending when this node lost leadership.
 
-        Their outcome is then reported as unknown.
+        After the deadline, the outcome of these proposals is reported as unknown.
         """
 
     def refuse(self, request_id: RequestId, hint: Nid) -> None:
@@ -52,9 +52,10 @@ class PendingProposals:
             self.done.append(Done(request_id, "committed", index, self._me))
 
     def orphan(self, ballot: Ballot, until: Ns) -> None:
-        """Move the pending proposals to the orphan list when this node stops being the leader.
+        """Mark the pending proposals as orphaned, because this node is no longer the leader.
 
-        The next leader may still commit them, so their results stay open until the time ``until``.
+        The next leader may still commit these proposals, so wait for their outcome until the
+        deadline ``until``.
         """
         if self._waiting:
             self._orphans += [(index, ballot, request_id) for index, request_id, _ in self._waiting]
@@ -64,10 +65,10 @@ class PendingProposals:
             self.deadline = until
 
     def settle(self, log: Log, commit: Index, leader: Nid) -> None:
-        """Report the results of orphaned proposals whose index is now committed.
+        """Report the outcome of each proposal that was pending when this node lost leadership.
 
-        A proposal succeeded if the committed entry at its index has the ballot in which it was
-        proposed.
+        The outcome is known once the proposal's index is committed. The proposal succeeded if the
+        entry at that index has the proposal's ballot.
         """
         if not self._orphans or self._orphans[0][0] > commit:
             return
@@ -95,7 +96,7 @@ class PendingProposals:
         self._keep([orphan for orphan in self._orphans if orphan[0] <= seal])
 
     def give_up(self, leader: Nid) -> None:
-        """Stop waiting for the orphaned proposals, and report their outcome as unknown."""
+        """Stop waiting for this node's earlier proposals, and report their outcome as unknown."""
         self.done += [Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]
         self._keep([])
 

@@ -41,14 +41,18 @@ class Progress:
         """The index of the next entry to send."""
         self.is_probing = True
         self.is_paused = False
-        """True while the leader waits for the response to a probe. The next heartbeat clears it."""
+        """True while the leader is waiting for the peer to respond before it sends more entries.
+
+        The next heartbeat resets this flag.
+        """
         self.is_due = True
         """True if an append must be sent even when there are no new entries."""
         self.snapshot: Index = 0
         """The index of the snapshot being sent, or 0 if no transfer is in progress."""
         self.resume: Ns = 0
-        """The time at which to probe again if the peer has not acknowledged the snapshot."""
-        # Appends in flight, as (last index, bytes).
+        """The time at which to resume replication if the peer never acknowledges the snapshot.
+        """
+        # Each item describes an unacknowledged append as (last index, size in bytes).
         self.window: deque[tuple[Index, int]] = deque()
         self.window_bytes = 0
         self.sent_commit: Index = 0
@@ -59,7 +63,7 @@ class Progress:
         """The latest ``Ack.sent`` received from the peer."""
 
     def probe(self, next_: Index) -> None:
-        """Start probing for the last common entry, searching backward from ``next_``."""
+        """Start searching backward from ``next_`` for the last entry that both logs share."""
         self.next = max(next_, self.match + 1)
         self.is_probing = True
         self.is_paused = False
@@ -83,7 +87,7 @@ class Progress:
         self.window_bytes += size
 
     def matched(self, match: Index, held: Index) -> None:
-        """Record that the peer's log matches up to ``held`` and is durable up to ``match``."""
+        """Record that the peer has received entries up to ``held`` and synced up to ``match``."""
         self.match = max(self.match, match)
         window = self.window
         while window and window[0][0] <= held:

@@ -69,7 +69,7 @@ class RaftCore(ReplicatedCore):
         """
         log = self._state.log
         if log.last > log.base and is_unknown(log.at(log.last)):
-            return False  # The last entry is unreadable, so the logs cannot be compared.
+            return False  # Deny the vote, because the last local entry is unreadable.
         return (candidate.accepted, candidate.last) >= self._credentials()
 
     # AppendEntries RPC, receiver implementation
@@ -114,10 +114,10 @@ class RaftCore(ReplicatedCore):
         self._lead(self._state.journal.promised, barrier=last, base=last, counts_from=last + 1)
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Return the ballot to promise after the disk may have lost the record of a vote.
+        """Return the ballot to promise when the disk may have lost the record of a vote.
 
-        The ballot counts as a vote in the latest term, so this member cannot vote twice in that
-        term.
+        If this node may already have voted in the latest term, the returned ballot records a vote
+        for the node itself. This prevents a second vote in that term.
         """
 
         promised = self._state.journal.promised

@@ -16,7 +16,7 @@ from waypost._consensus.core.entry import Index, Nid, Ns
 
 
 class ReadRounds:
-    """A leader's heartbeat rounds and the reads that are waiting for them."""
+    """Tracks a leader's heartbeat rounds and the reads that are waiting for a round to complete."""
 
     __slots__ = (
         "_pending",
@@ -31,9 +31,9 @@ class ReadRounds:
         self.newest = 0
         self.confirmed = 0
         self.confirmed_at: Ns = 0
-        """The start time of the latest heartbeat round that a quorum acknowledged, or 0."""
+        """The start time of the latest heartbeat round that a quorum acknowledged, or 0 if none."""
         self.confirmed_commit: Index = 0
-        """The commit index at ``confirmed_at``."""
+        """The value that the commit index had at the time ``confirmed_at``."""
         self._pending: deque[tuple[int, Ns, Index]] = deque()  # (round, start time, commit index)
         self._waiting: deque[tuple[int, Nid, int, Index]] = deque()  # (round, requester, id, index)
 
@@ -88,9 +88,9 @@ class ReadRounds:
 class FollowerReads:
     """Batches a follower's reads, so that only one read index request is in flight at a time.
 
-    A response is accepted only if it matches the current request. An older request was sent before
-    the reads arrived, so its index could be stale. Request numbers start at a random value, so that
-    a response from before a restart matches no request.
+    Responses to earlier requests are ignored. Those requests were sent before the current reads
+    arrived, so the returned index could be stale. Request numbers start at a random value, so that
+    responses to requests from before a restart are also ignored.
     """
 
     __slots__ = ("_number", "_request_ids", "_requested", "until")
@@ -106,11 +106,14 @@ class FollowerReads:
         return len(self._requested) + len(self._request_ids)
 
     def read(self, request_id: RequestId) -> None:
-        """Queue a read for the next request."""
+        """Queue a read to be included in the next read index request to the leader."""
         self._request_ids.append(request_id)
 
     def next(self, until: Ns) -> int:
-        """Start the next request and return its number, or return 0 if no request is due."""
+        """Start a read index request for the queued reads, and return the request number.
+
+        Return 0 if no reads are queued or another request is still in flight.
+        """
         if self._requested or not self._request_ids:
             return 0
         self._requested, self._request_ids = self._request_ids, []
@@ -149,7 +152,8 @@ class Freshness:
 
     def __init__(self) -> None:
         self.at: Ns = 0
-        """The time as of which the state machine is known to be up to date, or 0 if unknown."""
+        """The latest time at which the state machine was known to be up to date, or 0 if unknown.
+        """
         self._applied: Index = 0
         self._offered: Ns = 0
         self._commit: Index = 0

@@ -20,11 +20,11 @@ from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import LogHello, LogHelloAck, Repair, Repaired
 
 _REPAIRS_AT_ONCE = 64
-"""Limits how many entries one repair request lists, so that the messages stay small."""
+"""The maximum number of entries to repair per request. The limit keeps the messages small."""
 
 
 class DiskRepair:
-    """Recovers the data that one member's disk has lost."""
+    """Restores lost or damaged data on a member's disk with the help of the other members."""
 
     __slots__ = ("_nonce", "_responses", "_state", "_target", "at")
 
@@ -60,9 +60,10 @@ class DiskRepair:
             for nid in state.peers:
                 state.send(nid, LogHello(promised, self._nonce))
         if state.log.faulty:
-            # Repair works backward, because an entry without a readable header can only be verified
-            # with the checksum stored in the next entry. Request the last damaged entries, but also
-            # the first one, which is the index from which the leader resends its log.
+            # An entry with an unreadable header can only be verified against the checksum in the
+            # next entry, so entries are repaired from last to first. Request the last damaged
+            # entries. Also include the first damaged index, so that the leader can resend its log
+            # from there.
             faulty = state.log.faulty
             indexes = (faulty[0], *faulty[1:][-_REPAIRS_AT_ONCE:])
             for nid in state.peers:
@@ -89,7 +90,7 @@ class DiskRepair:
         )
 
     def on_repair(self, src: Nid, message: Repair) -> None:
-        """Send the requested entries that are readable on this node."""
+        """Respond to a repair request with the requested entries that are intact on this node."""
         state = self._state
         log = state.log
         frames: list[bytes] = []
@@ -105,7 +106,7 @@ class DiskRepair:
             state.send(src, Repaired(state.journal.promised, tuple(frames)))
 
     def on_repaired(self, message: Repaired) -> None:
-        """Restore the damaged entries whose received copies can be verified."""
+        """Replace damaged entries with the copies from a peer, after verifying each copy."""
         state = self._state
         is_healed = False
         for entry in reversed([parse(frame) for frame in message.frames]):
@@ -114,4 +115,4 @@ class DiskRepair:
                 is_healed = True
         if is_healed:
             state.write_repairs()
-            self.at = state.now  # Request the next entries immediately.
+            self.at = state.now  # Request the remaining damaged entries immediately.

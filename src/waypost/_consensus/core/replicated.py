@@ -68,7 +68,7 @@ class ReplicatedCore(Roles):
         self._repair.tick()
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
-        """Handle a message, unless it is from another epoch or a node that is not a member."""
+        """Handle a message from a peer. Ignore messages from other epochs or non-members."""
         self._set_time(now)
         state = self._state
         if message.ballot.epoch != state.epoch or src not in state.peers:
@@ -81,8 +81,8 @@ class ReplicatedCore(Roles):
             case Prepare():
                 if not message.pre:
                     state.note_ballot(message.ballot)
-                # A node whose disk may have lost the record of an earlier vote must not vote,
-                # because it could contradict that vote.
+                # Do not vote if the disk may have lost data. This node may already have voted for a
+                # different candidate.
                 if not state.journal.suspect:
                     self._on_prepare(src, message)
             case Promise():
@@ -151,7 +151,10 @@ class ReplicatedCore(Roles):
             self._follower.read(request_id)
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Transfer leadership if this node is the leader. Proposals are rejected meanwhile."""
+        """Transfer leadership to node ``to``, if this node is the leader.
+
+        New proposals are rejected while the transfer is in progress.
+        """
         self._set_time(now)
         state = self._state
         if to != state.me and to not in state.peers:
@@ -164,7 +167,7 @@ class ReplicatedCore(Roles):
             self._leader.transfer(to)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Release the messages and results that were waiting for the writes up to ``seq``."""
+        """Record that all writes up to ``seq`` are durable, and resume the work waiting on them."""
         self._set_time(now)
         state = self._state
         state.journal.persisted(seq)
@@ -176,7 +179,7 @@ class ReplicatedCore(Roles):
             self._follower.persisted()
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Advance the applied index, up to which a snapshot may be taken."""
+        """Record that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
         state = self._state
         assert state.applied <= index <= state.visible, (
@@ -186,7 +189,7 @@ class ReplicatedCore(Roles):
         state.freshness.applied(index)
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, if they are still in memory."""
+        """Return the entries from ``first`` to ``last``. The entries must still be in memory."""
         return self._state.log.between(first, last)
 
     def snap(self, index: Index) -> SnapshotMeta:

@@ -67,8 +67,8 @@ class Roles(ABC):
         wait = int(random() * election)
         self._election_at: Ns = now + (wait if is_new else election + wait)
         is_first = state.journal.promised == Ballot(epoch.number, 1, me)
-        # The designated first leader may skip the election only while the epoch has no entries.
-        # Existing entries mean that the epoch has already had a leader.
+        # The node designated as the first leader may skip the election only if the epoch has no
+        # entries yet. If there are entries, the epoch has already had a leader.
         if may_lead_first and is_first and state.log.last < epoch.first and not self._is_damaged:
             self._lead_first()
 
@@ -100,7 +100,10 @@ class Roles(ABC):
 
     @abstractmethod
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Return the ballot to promise if promises up to ``forgotten`` may have been lost."""
+        """Return the ballot to promise when the disk may have lost the record of earlier promises.
+
+        ``forgotten`` is the highest ballot that this node may have promised.
+        """
 
     @property
     def _role(self) -> Role:
@@ -151,9 +154,10 @@ class Roles(ABC):
         self._election_at = state.now + limit + int(state.random() * limit)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """Schedule an early election if node ``nid``, which has exited, was the leader.
+        """Handle the exit of node ``nid``. If that node was the leader, schedule an early election.
 
-        Members stagger their elections in node id order to avoid split votes.
+        To avoid split votes, each member waits for a different time, based on the order of the node
+        ids.
         """
         self._set_time(now)
         state, follower = self._state, self._follower
@@ -179,7 +183,7 @@ class Roles(ABC):
         return not self._is_damaged and not is_stalled
 
     def _is_loyal_against(self, src: Nid) -> bool:
-        """Return True if a vote for ``src`` would disrupt a live leader."""
+        """Return True if a node other than ``src`` is the leader and appears to be healthy."""
         state = self._state
         if self._leader is not None:
             return self._leader.is_connected
@@ -212,8 +216,8 @@ class Roles(ABC):
             for nid in state.peers:
                 state.send(nid, message)
         else:
-            # Persist this node's own vote before requesting votes from others, so that it never
-            # reuses the ballot after a crash.
+            # Write this node's own vote to disk before requesting votes from the peers. Otherwise,
+            # the node could reuse the same ballot after a crash.
             self._reset_election_timer()
             self._follower.lose_leader()
             journal.promise(ballot)
@@ -282,8 +286,8 @@ class Roles(ABC):
             leader.serve()
         elif not message.ok and message.ballot > leader.ballot:
             # The peer has promised a higher ballot, so it will reject all messages from this
-            # leader. Step down and start an election with an even higher ballot, so that the peer
-            # can take part again (compare etcd issue 8501).
+            # leader. Step down and start an election with an even higher ballot, which the peer can
+            # accept. See etcd issue 8501.
             self._state.note_ballot(message.ballot)
             self._step_down(soon=True)
 
@@ -295,7 +299,7 @@ class Roles(ABC):
         leader.serve()
 
     def _learn_commit(self, index: Index) -> None:
-        """Advance the commit index to ``index`` and resolve the affected proposals."""
+        """Advance the commit index to ``index``, and report the results of finished proposals."""
         state = self._state
         if index <= state.commit:
             return
@@ -362,7 +366,10 @@ class Roles(ABC):
             self._election_at = min(self._election_at, soon)
 
     def _step_down(self, *, soon: bool) -> None:
-        """Step down as leader. If ``soon`` is set, start a new election within one heartbeat."""
+        """Step down as leader.
+
+        If ``soon`` is True, schedule a new election within one heartbeat interval.
+        """
         leader, state = self._leader, self._state
         assert leader is not None
         leader.fail_reads()
@@ -375,7 +382,7 @@ class Roles(ABC):
             self._election_at = state.now + int(state.random() * state.settings.heartbeat)
 
     def _defer_to(self, ballot: Ballot) -> None:
-        """Give up the current role, because another candidate has a higher ballot."""
+        """Stop leading or campaigning, because another candidate has a higher ballot."""
         if self._leader is not None and ballot > self._leader.ballot:
             self._step_down(soon=False)
         if self._campaign is not None and not self._campaign.is_pre:

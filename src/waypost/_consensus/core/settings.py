@@ -9,54 +9,58 @@ _MS: Ns = 1_000_000
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The settings of one epoch, which are the same for all its members."""
+    """The consensus timeouts and limits. All members of an epoch use the same values."""
 
     election: Ns = 150 * _MS
     """The election timeout.
 
-    A member without a leader starts an election after a random delay of one to two times this
-    value. The default is the value that the Raft paper recommends.
+    A member that has lost contact with the leader starts an election after a random delay between
+    one and two timeouts. The default follows the recommendation in the Raft paper.
     """
     heartbeat: Ns = 30 * _MS
-    """The heartbeat interval.
+    """The interval between the leader's heartbeats.
 
-    It is at most a third of the election timeout, so that losing one or two heartbeats does not
-    cause an election.
+    The interval must not exceed a third of the election timeout, so that losing one or two
+    heartbeats does not trigger an election.
     """
     append_bytes_max: int = 256 << 10
-    """The maximum size of the entries in one message. A larger entry is sent on its own.
+    """The maximum total size of the entries in one message.
 
-    The limit prevents a single message from delaying heartbeats on the same connection for long.
+    Heartbeats share the connection, so a very large message would delay them. An entry that exceeds
+    the limit is sent in a separate message.
     """
     window_bytes: int = 4 << 20
     """The maximum number of unacknowledged bytes in flight to one peer.
 
-    The default allows 16 full messages to be pipelined, and bounds the data buffered for a slow
-    peer.
+    This limits the data buffered for a slow peer. The default allows 16 full-size messages to be in
+    flight.
     """
     uncommitted_bytes_max: int = 16 << 20
-    """The maximum total size of a leader's uncommitted payloads.
+    """The maximum total size of the uncommitted entries on a leader.
 
-    Further proposals are rejected, which bounds memory use while the quorum is slow or unreachable.
+    Above this limit, the leader rejects new proposals. This bounds memory use while the followers
+    are slow or unreachable.
     """
     suffix_bytes_max: int = 16 << 20
-    """The maximum size of the log entries that a voter attaches to a promise (Paxos only).
+    """The maximum total size of the log entries that a voter attaches to a promise (Paxos only).
 
-    A candidate that is further behind cannot use that voter's promise. The default equals
-    ``uncommitted_bytes_max``, so that a leader's uncommitted entries normally fit.
+    If the candidate is missing more data than this, the voter's promise does not count. The default
+    equals ``uncommitted_bytes_max``, so that a leader's uncommitted entries normally fit.
     """
     trailing_entries: int = 10_000
-    """The number of entries that stay in memory after a snapshot covers them.
+    """The number of entries to keep in memory after they have been included in a snapshot.
 
-    A follower that lags by fewer entries can catch up without an expensive snapshot transfer.
+    These entries let a lagging follower catch up without an expensive snapshot transfer.
     """
     trailing_bytes: int = 64 << 20
-    """The size limit for entries retained after a snapshot, in case the entries are large.
+    """The maximum total size of the entries that are kept in memory after a snapshot.
+
+    ``trailing_entries`` alone would not bound memory use, because entries can be large.
     """
     reads_max: int = 10_000
-    """The maximum number of reads that may wait for confirmation.
+    """The maximum number of reads that may be waiting for confirmation by a quorum.
 
-    Further reads fail, which bounds memory use while the quorum is unreachable.
+    Additional reads fail immediately. This bounds memory use while the quorum is unreachable.
     """
 
     def __post_init__(self) -> None:

@@ -36,9 +36,9 @@ from waypost._consensus.core.entry import encode
 from waypost.errors import Invalid, ProtocolViolation
 
 UNCOMMITTED_BYTES_MAX = 16 << 20
-"""The limit on uncommitted payload bytes, which bounds memory use while the disk is slow.
+"""The maximum total size of uncommitted entries.
 
-The Raft and Paxos cores use the same limit by default.
+The limit bounds memory use while the disk is slow. The Raft and Paxos cores use the same default.
 """
 
 
@@ -66,7 +66,7 @@ class SoloCore:
         self._has_space = True
         self._uncommitted_bytes = 0
         self._uncommitted_bytes_max = uncommitted_bytes_max
-        # (index, request id, payload size)
+        # Each item is (log index, request id, payload size).
         self._waiting: deque[tuple[Index, RequestId, int]] = deque()
         self._unwritten: list[Entry] = []
         self._seq: Seq = 0
@@ -123,9 +123,10 @@ class SoloCore:
         )
 
     def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Append a batch, unless the epoch is sealed, the disk is full or the backlog is too large.
+        """Append a batch to the log.
 
-        The size limit does not apply if no other proposal is pending.
+        The batch is rejected if the epoch has ended, the disk is full or too much data is
+        uncommitted. A batch is never rejected for its size if no other proposal is pending.
         """
         self._append(now, KIND_BATCH, payload, request_id)
 
@@ -196,7 +197,7 @@ class SoloCore:
                 self._status_is_due = True
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Advance the applied index, up to which a snapshot may be taken."""
+        """Record that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
         assert self._applied <= index <= self._commit, (
             f"Applied index {index} is outside {self._applied} to {self._commit}."
@@ -242,7 +243,10 @@ class SoloCore:
         raise AssertionError(f"Snapshot {index} for node {to} was never requested ({ok=}, {now=}).")
 
     def set_disk_space(self, ok: bool) -> None:
-        """Reject new proposals while the disk is full. Accepted proposals still complete."""
+        """Record whether the disk has free space.
+
+        While the disk is full, new proposals are rejected, but pending proposals still complete.
+        """
         self._has_space = ok
 
     def ready(self) -> Ready | None:

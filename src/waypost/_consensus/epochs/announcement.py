@@ -1,7 +1,7 @@
-"""This module announces a new epoch to its members and to those of the previous epoch.
+"""Announce a new epoch to the members of both the new and the previous epoch.
 
-Announcements continue until a quorum of the new members has caught up. Every node that has learned
-of the epoch announces it, because a new member has no other way to discover that the epoch exists.
+Announcements continue until a quorum of the new members has caught up. A new member has no other
+way to discover the epoch, so every node that has learned of the epoch repeats the announcement.
 """
 
 from collections.abc import Iterable
@@ -9,9 +9,15 @@ from collections.abc import Iterable
 from waypost._consensus.core.contract import FOREVER, Nid, Ns
 
 FIRST_WAIT: Ns = 50_000_000
-"""The first retry delay. It is short because a lost announcement can stall writes."""
+"""The delay before an announcement is first repeated.
+
+A lost announcement can stall writes, so the delay is short.
+"""
 LAST_WAIT: Ns = 2_000_000_000
-"""The maximum retry delay, which limits the traffic sent to nodes that are down."""
+"""The maximum delay between repeated announcements.
+
+Backing off to this delay limits the traffic sent to nodes that are down.
+"""
 
 
 class Announcement:
@@ -34,11 +40,14 @@ class Announcement:
         self._informed.clear()
 
     def stop(self) -> None:
-        """Stop announcing. Peers that missed the epoch receive it when they contact this node."""
+        """Stop announcing the epoch.
+
+        A peer that missed the announcement is notified the next time it contacts this node.
+        """
         self.deadline = FOREVER
 
     def mark_informed(self, nid: Nid) -> None:
-        """Record that node ``nid`` already has the epoch."""
+        """Record that node ``nid`` knows about the epoch and needs no further announcements."""
         if self.is_active:
             self._informed.add(nid)
 

@@ -1,7 +1,8 @@
-"""Fetch committed entries from peers on a learner (a node without a core).
+"""Keep a learner (a non-voting node) up to date by fetching committed entries from its peers.
 
-One ``Fetch`` is in flight at a time, and only its response triggers the next request, so duplicated
-messages do not multiply. Entries from any response are used, because they are committed.
+Only one ``Fetch`` request is in flight at a time, and only the response to that request triggers
+the next request. A duplicated message therefore causes no additional requests. Entries in late or
+duplicate responses are still used, because committed entries never change.
 """
 
 from collections.abc import Callable
@@ -14,15 +15,15 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 
 STALE_AFTER_ELECTIONS = 4
-"""The age, in election timeouts, beyond which a peer's data is considered stale.
+"""The maximum age of a peer's data, as a multiple of the election timeout.
 
-Such a peer is probably partitioned, so the learner switches to another peer. The limit is long
-enough for a normal election to finish.
+A peer with older data is probably cut off from the leader, so the learner fetches from another peer
+instead. The limit is long enough for a normal election to finish.
 """
 
 
 class CatchUp:
-    """Fetches entries from one peer, and switches peers if that peer times out or lags."""
+    """Fetches entries from one peer at a time, switching if the peer times out or falls behind."""
 
     def __init__(
         self, log: Handover, outbox: Outbox, election: Ns, random: Callable[[], float]
@@ -35,14 +36,14 @@ class CatchUp:
         self._position = 0
         self._sent: Ns = -1
         self.deadline: Ns = FOREVER
-        """The time at which to send the first ``Fetch`` or retry the current request."""
+        """The time at which to send or retry the next ``Fetch`` request."""
         self._freshness = Freshness()
         self.leader: Nid = 0
         """The leader reported in the latest response, or 0 if unknown."""
 
     @property
     def fresh(self) -> Ns:
-        """The local time as of which this node's state is known to be up to date."""
+        """The latest local time at which this node's state was known to be up to date."""
         return self._freshness.at
 
     def applied(self, index: Index) -> None:
@@ -54,7 +55,10 @@ class CatchUp:
         return self._targets[self._position % len(self._targets)]
 
     def start(self, now: Ns) -> None:
-        """Start fetching from the newest epoch's peers, keeping the current peer if possible."""
+        """Start fetching entries from the peers in the newest epoch.
+
+        If this node is already fetching from one of those peers, it keeps using that peer.
+        """
         self._freshness.applied(self._log.applied)
         current = self._target if self._targets else 0
         self._targets = targets = tuple(self._log.known.peers)
@@ -91,7 +95,7 @@ class CatchUp:
         log, learner_log = self._log, self._log.learner_log
         known = log.known
         if learner_log is None or known.newest is None:
-            return  # This node is not fetching, so the response is outdated.
+            return  # Ignore the late response, because this node has stopped fetching.
         if message.released and message.number == known.number:
             log.release(message.number)
         before = learner_log.commit
@@ -109,7 +113,8 @@ class CatchUp:
             if log.commit == before and (known.coming is not None or not is_fresh):
                 self._position += 1
             elif self.leader in self._targets:
-                # Prefer to fetch from the leader. It receives new entries first, and it must see a
-                # learner's progress before it can add that learner as a member.
+                # Prefer to fetch from the leader, which has new entries first. The leader also
+                # needs to track this node's progress before it can promote the node to a voting
+                # member.
                 self._position = self._targets.index(self.leader)
             self._send_request(now)

@@ -1,8 +1,9 @@
-"""Send committed entries to learners (nodes without a core).
+"""Send committed entries to learners (non-voting nodes).
 
-A learner long-polls with ``Fetch`` and receives entries as they are committed. At most one
-``Fetched`` is in flight per learner, and the next ``Fetch`` acknowledges it, so a lost or
-duplicated message costs one round trip. Learners that stay silent for too long are dropped.
+A learner sends a long-polling ``Fetch`` request and receives entries as soon as they are committed.
+At most one response is in flight per learner, and the learner's next request acknowledges that
+response. A lost or duplicated message therefore costs one round trip. A learner that stops sending
+requests is eventually forgotten.
 """
 
 import msgspec
@@ -13,16 +14,20 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 
 FETCHED_BYTES_MAX = 1 << 20
-"""The size limit for one response, so that catch-up does not delay other messages for long."""
-FORGOTTEN_AFTER_ELECTIONS = 20
-"""The number of election timeouts without a request after which a learner is no longer tracked.
+"""The maximum total size of the entries in one response to a learner.
 
-A live learner retries once per timeout, so this tolerates many lost requests.
+A larger response would delay other messages on the same connection.
+"""
+FORGOTTEN_AFTER_ELECTIONS = 20
+"""How long to keep tracking an inactive learner, as a multiple of the election timeout.
+
+A running learner sends a request at least once per election timeout, so this value tolerates many
+lost requests.
 """
 
 
 class Learner(msgspec.Struct):
-    """The state that this node tracks for one learner."""
+    """The replication progress of a learner (a non-voting node) that fetches from this node."""
 
     commit: Index
     """The index of the last committed entry that the learner has."""
@@ -32,7 +37,7 @@ class Learner(msgspec.Struct):
     has_voted: bool
     last_contact: Ns
     due: Ns
-    """The time at which to respond even if there are no new entries."""
+    """The time at which to send the learner an empty response if there are no new entries."""
     has_response: bool = False
     """True if this node has responded to the learner's latest ``Fetch`` request."""
     snapshot: Index = 0
@@ -62,7 +67,7 @@ class CatchUpSource:
         return self._served != self._log.handed and bool(self.learners)
 
     def on_fetch(self, now: Ns, nid: Nid, fetch: Fetch) -> None:
-        """Record a ``Fetch`` request. ``send_entries`` sends the response."""
+        """Record a learner's ``Fetch`` request. The response is sent later by ``send_entries``."""
         learner = self.learners.get(nid)
         due = now + self._heartbeat
         if learner is None:
@@ -71,7 +76,7 @@ class CatchUpSource:
             )
             return
         if fetch.number < learner.number:
-            return  # A newer request has already arrived.
+            return  # Ignore this outdated request, because a newer one has already arrived.
         learner.commit, learner.echo = fetch.commit, fetch.sent
         learner.number, learner.has_voted = fetch.number, fetch.has_voted
         learner.last_contact, learner.due, learner.has_response = now, due, False
@@ -79,10 +84,10 @@ class CatchUpSource:
             learner.snapshot = 0
 
     def send_entries(self, now: Ns, leader: Nid, fresh: Ns) -> None:
-        """Send new entries to the learners, or an empty response if a heartbeat is due.
+        """Send new entries to each learner, or an empty response if a heartbeat is due.
 
-        ``leader`` is the current leader's id, and ``fresh`` is the time as of which this node is
-        known to be up to date.
+        ``leader`` is the id of the current leader. ``fresh`` is the latest time at which this node
+        was known to be up to date.
         """
         log = self._log
         self._served = committed = log.handed
@@ -118,7 +123,10 @@ class CatchUpSource:
         )
 
     def _frames_after(self, commit: Index) -> tuple[bytes, ...]:
-        """Return as many frames after index ``commit`` as fit in one message, but at least one."""
+        """Return the encoded entries after index ``commit``, up to the message size limit.
+
+        The first entry is always included, even if it exceeds the limit.
+        """
         frames: list[bytes] = []
         size = 0
         for index in range(commit + 1, self._log.handed + 1):

@@ -48,10 +48,10 @@ from waypost._consensus.epochs.step import Step
 from waypost.errors import ProtocolViolation
 
 SEAL_TIMEOUT: Ns = 300_000_000
-"""How long to wait for an external log to deliver the Seal entry that ends the current epoch.
+"""How long to wait for an external log to deliver the last entry of the current epoch.
 
-The wait starts when a peer announces the next epoch. It is short because this node cannot join the
-next epoch in the meantime.
+The wait starts when a peer announces the next epoch. This node cannot join the next epoch while it
+is waiting, so the timeout is short.
 """
 
 MakeCore = Callable[[Epoch, Boot, bool], Core]
@@ -62,7 +62,7 @@ The last argument is True if the node may become the first leader without an ele
 
 
 class Handover:
-    """Owns a node's current epoch, core and log."""
+    """Manages a node's transitions between epochs, and holds the current consensus core and log."""
 
     def __init__(
         self,
@@ -90,15 +90,15 @@ class Handover:
         self.core: Core | None = None
         self.learner_log: LearnerLog | None = None
         self._base: Seq = 0  # The number of writes before the current core's first write.
-        # Only used while this node is a learner.
+        # The next two attributes are only used while this node is a learner (a non-voting node).
         self._durable: Index = boot.snap.index + len(boot.entries)
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
         self._active_members: set[Nid] = set()  # Members that have sent a message in this epoch.
         # The next epoch, or None until this node receives the Seal entry that ends the current
         # epoch.
         self._sealed_by: Epoch | None = None
-        # The next epoch, if a peer announced it before the external log delivered the last entry of
-        # the current epoch.
+        # The next epoch, if a peer has announced it while this node is still waiting for the
+        # external log to deliver the last entry of the current epoch.
         self._awaited: Epoch | None = None
         self.deadline: Ns = FOREVER
         """The time at which to stop waiting for the external log to deliver the epoch's last entry.
@@ -138,7 +138,7 @@ class Handover:
 
     @property
     def may_have_voted(self) -> bool:
-        """True if this node has been a member, or may have lost the record of being one."""
+        """True if this node has been a voting member, or if data loss makes this uncertain."""
         return self.has_voted or self.hard.suspect
 
     @property
@@ -187,8 +187,8 @@ class Handover:
     def _step_of(self, core: Core, ready: Ready) -> Step:
         """Convert the core's output into a ``Step`` for the driver.
 
-        Each core numbers its writes from 1, so the write is renumbered to continue the node's own
-        sequence.
+        Each new core numbers its disk writes from 1, but the driver expects one continuous
+        sequence. The write's sequence number is therefore adjusted.
         """
         write = ready.write
         if write is not None:
@@ -221,7 +221,11 @@ class Handover:
         )
 
     def _wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Wrap a core's messages, attaching the epoch for peers that may not have it yet."""
+        """Wrap the core's outgoing messages in ``InEpoch`` envelopes.
+
+        If a recipient has not sent a message in this epoch yet, the envelope includes the epoch's
+        definition.
+        """
         epoch, lineage, active = self.known.started, self.known.lineage, self._active_members
         return tuple(
             [
@@ -231,7 +235,7 @@ class Handover:
         )
 
     def receive(self, src: Nid, number: int, message: CoreMessage) -> None:
-        """Pass a message of epoch ``number`` to the core, if the core is in that epoch."""
+        """Pass a message to the core, unless ``number`` differs from the core's epoch number."""
         epoch, core = self.known.started, self.core
         if core is None or epoch is None or epoch.number != number or src not in epoch.members:
             return
@@ -239,7 +243,7 @@ class Handover:
         core.receive(self._now, src, message)
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
-        """Report a snapshot transfer's result to the core if the receiver is a member."""
+        """Pass the result of a snapshot transfer to the core, if the recipient is a voter."""
         epoch, core = self.known.started, self.core
         if core is not None and epoch is not None and to in epoch.members:
             core.snapshot_sent(self._now, to, index, ok)
@@ -264,8 +268,9 @@ class Handover:
         """
         entries = tuple(self.slice(self.handed + 1, self.commit))
         epoch = self.known.started
-        # Look for the Seal entry that ends the current epoch. A node that is already catching up to
-        # a later epoch skips this check, because it moves directly to that epoch.
+        # Look for the Seal entry that ends the current epoch. Skip the search if this node is
+        # already catching up to a later epoch, because the node will move directly to that later
+        # epoch.
         if epoch is not None and self.known.coming is None:
             for entry in entries:
                 if entry.kind == KIND_SEAL and entry.ballot.epoch == epoch.number:
@@ -280,9 +285,10 @@ class Handover:
         return entries
 
     def _maybe_release(self, epoch: Epoch) -> None:
-        """Mark the earlier epochs as no longer needed once an entry of ``epoch`` is committed.
+        """Mark the earlier epochs as no longer needed if ``epoch`` has a committed entry.
 
-        An epoch that starts at index 1 has no earlier entries, so it is marked immediately.
+        If ``epoch`` starts at index 1, there are no earlier entries, so no committed entry is
+        required.
         """
         if self.handed >= epoch.first or epoch.first == 1:
             self.release(epoch.number)
@@ -303,7 +309,7 @@ class Handover:
     # Leaving an epoch
 
     def learn(self, epoch: Epoch, *, is_released: bool = False) -> None:
-        """Record that ``epoch`` exists, and move to it if it is the newest known epoch."""
+        """Record that ``epoch`` exists, and switch to it if it is newer than all known epochs."""
         self.known.validate_lineage(epoch)
         if is_released:
             self.release(epoch.number)
@@ -356,7 +362,7 @@ class Handover:
             self._outbox.step(self._step_of(core, ready))
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
-        self._sealed_by = None  # Not needed, because the node is already leaving this epoch.
+        self._sealed_by = None  # Clear the pending epoch switch, which is already in progress.
         status = core.status
         entries = core.entries(self.snap.index + 1, status.last)
         self.learner_log = LearnerLog(
@@ -370,7 +376,7 @@ class Handover:
     # Starting an epoch
 
     def _try_start(self) -> bool:
-        """Start the upcoming epoch if the log has all earlier entries. Return True on success."""
+        """Start the next epoch if the log has all earlier entries. Return True if it started."""
         epoch, learner_log = self.known.coming, self.learner_log
         assert epoch is not None
         assert learner_log is not None
@@ -403,15 +409,15 @@ class Handover:
         if not self.has_space:
             core.set_disk_space(False)
         self.commit = max(self.commit, core.status.commit)
-        if self.applied >= boot.snap.index:  # Otherwise, the snapshot is still loading.
+        if self.applied >= boot.snap.index:  # The condition is false while the snapshot is loading.
             core.applied(self._now, self.applied)
         self._propose_opening_entry(core)
 
     def _propose_opening_entry(self, core: Core) -> None:
         """Propose an empty entry if this node is the leader of an epoch that has no entries yet.
 
-        Committing that entry proves that a quorum of the new members has the whole log, so that
-        former members can shut down.
+        Once that entry is committed, a quorum of the new members is known to have the whole log.
+        Removed members can then shut down safely.
         """
         epoch, status = self.known.started, core.status
         assert epoch is not None
@@ -422,7 +428,7 @@ class Handover:
     # The learner log
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Append entries fetched from a peer, and move to the next epoch whenever an epoch ends."""
+        """Append entries fetched from a peer, switching epochs at each epoch boundary."""
         while entries and (learner_log := self.learner_log) is not None:
             count = count_before(entries, self.known.started, self.known.coming)
             part, entries = entries[:count], entries[count:]
@@ -441,7 +447,7 @@ class Handover:
         if epoch.number > self.known.number:
             self._leave_for(epoch)
         if snap.index <= self.commit:
-            return  # This node has caught up in the meantime.
+            return  # Ignore the snapshot, because this node has already caught up.
         learner_log = self.learner_log
         if learner_log is None:
             assert self.core is not None
@@ -456,7 +462,7 @@ class Handover:
         self._log_grew(learner_log)
 
     def _log_grew(self, learner_log: LearnerLog) -> None:
-        """Deliver the learner log's new entries, and start the upcoming epoch if possible."""
+        """Deliver newly fetched entries to the driver, and start the next epoch if possible."""
         self.commit = learner_log.commit
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
@@ -483,7 +489,7 @@ class Handover:
             self.snap = snap
 
     def _write(self, write: Write, restore: SnapshotMeta | None = None) -> None:
-        """Queue a write while no core is running."""
+        """Queue a disk write on behalf of a node that is not running a consensus core."""
         learner_log = self.learner_log
         assert learner_log is not None
         if write.hard is not None:

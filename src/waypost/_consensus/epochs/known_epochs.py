@@ -19,10 +19,9 @@ class KnownEpochs:
         self.started = started
         """The epoch in which this node participates, as a member or a learner."""
         self.coming: Epoch | None = None
-        """A newer epoch that this node cannot start until it has fetched the earlier entries."""
+        """The epoch that this node will start after it has fetched all earlier entries, or None."""
         self.released = 0
-        """The number of the newest epoch that no longer depends on the members of earlier epochs.
-        """
+        """The number of the newest epoch in which a quorum is known to have all earlier entries."""
         for epoch in (started, left):
             if epoch is not None:
                 self.validate_lineage(epoch)
@@ -42,7 +41,7 @@ class KnownEpochs:
 
     @property
     def is_released(self) -> bool:
-        """True if the newest epoch no longer depends on the members of earlier epochs."""
+        """True if a quorum of the newest epoch's members has all entries from earlier epochs."""
         return 0 < self.number <= self.released
 
     @property

@@ -25,8 +25,8 @@ class LearnerLog:
         self.snap = snap
         self.entries = list(entries)
         self._faulty: set[Index] = {index for index in faulty if index > snap.index}
-        # An unreadable entry cannot be applied. Lower the commit index to just before the first
-        # such entry, so that it is fetched again.
+        # An unreadable entry cannot be applied. Set the commit index to just before the first
+        # unreadable entry, so that the entry is fetched again from a peer.
         self.commit = max(snap.index, min([commit, *(index - 1 for index in self._faulty)]))
         assert self.commit <= self.last, (
             f"Commit index {self.commit} is beyond the last entry {self.last}."
@@ -58,10 +58,10 @@ class LearnerLog:
         return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain if entry.frame else 0)
 
     def holds_up_to(self, epoch: Epoch) -> bool:
-        """Return True if all entries before ``epoch`` are present and readable.
+        """Return True if all entries that precede ``epoch`` are present and readable.
 
-        The last of these entries must have the ballot recorded in ``epoch``. That entry is the Seal
-        that ended the previous epoch, unless an operator forced ``epoch`` after a loss of quorum.
+        The last of these entries must also have the ballot ``epoch.seal_ballot``, which proves that
+        the local log leads up to this epoch.
         """
         last = epoch.first - 1
         if last <= self.snap.index:
@@ -94,7 +94,7 @@ class LearnerLog:
         return cut, new
 
     def _check(self, entries: Sequence[Entry]) -> None:
-        """Raise ``CorruptData`` unless the entries continue the committed log."""
+        """Raise ``CorruptData`` unless ``entries`` directly follow the last committed entry."""
         index, chain = self.commit, self.at(self.commit).chain
         for entry in entries:
             header = header_at(entry.frame)

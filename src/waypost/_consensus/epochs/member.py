@@ -64,7 +64,10 @@ __all__ = ["MakeCore", "Member", "MemberStatus", "Step"]
 
 
 class Member:
-    """One node of the replicated log. Its driver must follow the rules in ``core.contract``."""
+    """A node that takes part in the replicated log, as a voter or as a learner.
+
+    The code that drives this object must follow the rules in ``core.contract``.
+    """
 
     def __init__(
         self,
@@ -106,7 +109,7 @@ class Member:
             lineage, settings.election, random, self._outbox, self._requests
         )
         self._acted_on = (0, False)
-        """The epoch number that ``_follow_up`` last handled, and whether a core was running then.
+        """The epoch number and whether a core was running, as of the last call to ``_follow_up``.
         """
         self._is_retired = False
         self._living = LivePeers(2 * settings.election)
@@ -171,13 +174,13 @@ class Member:
     # Requests from the driver
 
     def begin_epoch(self, now: Ns, epoch: Epoch) -> None:
-        """Move to ``epoch``, which either bootstraps a cluster or was received from a peer."""
+        """Switch to ``epoch``, which is a new cluster's first epoch or was sent by a peer."""
         self._set_time(now)
         self._log.learn(epoch)
         self._follow_up()
 
     def peer_connected(self, now: Ns, nid: Nid) -> None:
-        """Exchange the newest epoch with a peer that has just connected."""
+        """Send the newest epoch to a newly connected peer, or request it if none is known."""
         self._set_time(now)
         if self._known.newest is None:
             self._outbox.send(nid, EpochRequest(self._lineage, 0))
@@ -202,7 +205,10 @@ class Member:
         )
 
     def read(self, now: Ns, request_id: RequestId) -> None:
-        """Request a read index. Several linearizable reads may share one request."""
+        """Request the log index at which a linearizable read can be served.
+
+        The driver may use one request for several client reads.
+        """
         self._set_time(now)
         core = self._log.core
         if core is not None:
@@ -253,7 +259,7 @@ class Member:
             self._log.core.transfer(now, to)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Report whether the disk has free space. While it is full, new proposals are rejected."""
+        """Report whether the disk has free space. Proposals are rejected while the disk is full."""
         self._log.has_space = ok
         if self._log.core is not None:
             self._log.core.set_disk_space(ok)
@@ -353,8 +359,8 @@ class Member:
     def _follow_up(self) -> None:
         """Update the background activities after the log or the epoch has changed.
 
-        This sends new entries to learners, and starts or stops epoch announcements and fetching
-        from peers.
+        This method sends new entries to learners. It also starts or stops announcing the epoch and
+        fetching entries from peers.
         """
         if self._source.is_due:
             self._serve_learners()
@@ -415,7 +421,7 @@ class Member:
     def _compare_epochs(self, src: Nid, number: int) -> None:
         """Compare a peer's epoch ``number`` with this node's newest epoch.
 
-        Request the peer's epoch if it is newer, or send this node's epoch if the peer is behind.
+        If the peer is ahead, request its epoch. If the peer is behind, send it this node's epoch.
         """
         known = self._known.number
         if number > known:

@@ -12,7 +12,7 @@ from waypost._consensus.epochs.step import MemberStatus, Step
 
 
 class Outbox:
-    """Queued steps, plus the messages and results that have not been added to a step yet."""
+    """The output that a member has produced but its driver has not collected yet."""
 
     def __init__(self) -> None:
         self.seq: Seq = 0
@@ -52,10 +52,10 @@ class Outbox:
     def pass_gate(
         self, messages: tuple[tuple[Nid, InEpoch], ...]
     ) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Return the messages if they may be sent now.
+        """Return ``messages`` if they may be sent now, or queue them and return an empty tuple.
 
-        If the writes before the last ``close_gate`` call are not durable yet, queue the messages
-        and return an empty tuple.
+        Messages are queued until all writes that preceded the last call to ``close_gate`` are
+        durable.
         """
         if self.durable_seq >= self._gate:
             return messages

@@ -19,15 +19,15 @@ from waypost._consensus.core.messages import CoreMessage
 
 
 class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """An envelope for a core's message. The message's ballot identifies the epoch."""
+    """An envelope for a Raft or Paxos message. The ballot in the message identifies the epoch."""
 
     lineage: int
     message: CoreMessage
     epoch: Epoch | None = None
-    """The definition of the epoch, included until the sender gets a message from the receiver.
+    """The definition of the epoch, or None if the recipient is already active in this epoch.
 
-    A receiver that has not seen the epoch yet can then join it and handle the message without
-    another round trip.
+    With this field, a recipient that has not seen the epoch yet can join it and handle the message
+    without an extra round trip.
     """
 
 
@@ -36,12 +36,17 @@ class EpochKnown(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
     epoch: Epoch
     released: bool
-    """True if the epoch has a committed entry, which means that a quorum has all earlier entries.
+    """True if the epoch has a committed entry.
+
+    This implies that a quorum of the epoch's members has all entries from earlier epochs.
     """
 
 
 class EpochRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """A request for ``EpochKnown``. ``number`` is the sender's newest epoch, or 0 for none."""
+    """A request for the recipient's newest epoch.
+
+    ``number`` is the number of the sender's newest epoch, or 0 if the sender has no epoch yet.
+    """
 
     lineage: int
     number: int
@@ -57,11 +62,14 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     sent: Ns
     """The sender's timestamp, which the response echoes back unchanged."""
     has_voted: bool
-    """True if the sender may have been a member. A former member cannot rejoin with the same id."""
+    """True if the sender may have been a voting member before.
+
+    A former member is not allowed to rejoin with the same node id.
+    """
     epoch: Epoch | None = None
     """The epoch that the sender is waiting to start, if any.
 
-    A receiver that is still in the previous epoch learns from this field that its epoch has ended.
+    If the recipient is still in the previous epoch, this field notifies it of the epoch change.
     """
 
 
@@ -76,9 +84,9 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """The last index that the sender has delivered to its own state machine."""
     leader: Nid
     echo: Ns
-    """``Fetch.sent`` from the latest request. The response was created after that time."""
+    """The ``sent`` timestamp of the latest ``Fetch`` request, copied unchanged."""
     age: Ns
-    """An upper bound on how stale ``commit`` was when this message was sent, or -1 if unknown."""
+    """The maximum age of the ``commit`` value when this message was sent, or -1 if unknown."""
     released: bool
 
 

@@ -10,22 +10,22 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import IndexAt
 
 HELD_BYTES_MAX = 16 << 20
-"""The maximum total size of the batches that are held back during an epoch change.
+"""The maximum total size of the batches that are queued during an epoch change.
 
-It equals a core's default limit for uncommitted payloads, so that the next core can accept all of
-them.
+The value equals the default limit for uncommitted entries, so that the next epoch can accept all
+queued batches.
 """
 OPENING_ENTRY: RequestId = -1
 """The request id of the empty entry that a leader appends at the start of an epoch."""
 _FIRST_REMOTE: RequestId = 1 << 62
-"""The start of the id range for reads made on behalf of learners.
+"""The first request id for reads that this node confirms on behalf of learners.
 
-The value is high enough that local request ids never reach it.
+The value is large enough to never collide with the ids of local requests.
 """
 
 
 class PendingRequests:
-    """The requests on one node that have no result yet."""
+    """Tracks a node's proposals and reads until they complete."""
 
     def __init__(self, me: Nid, lineage: int, outbox: Outbox) -> None:
         self._me = me
@@ -47,7 +47,7 @@ class PendingRequests:
 
     @property
     def has_confirmed(self) -> bool:
-        """True if any confirmed read is still waiting for the log to be applied up to its index."""
+        """True if any confirmed read is still waiting for the state machine to catch up."""
         return bool(self._confirmed)
 
     def append(
@@ -80,7 +80,10 @@ class PendingRequests:
         core.read(now, request_id)
 
     def read_for(self, core: Core | None, now: Ns, nid: Nid, number: int) -> None:
-        """Confirm a read on behalf of a learner, or reject it if this node is not the leader."""
+        """Handle a learner's request for a read index.
+
+        The request is rejected if this node is not the leader.
+        """
         if core is None or core.status.role != "leader":
             self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             return
@@ -91,7 +94,11 @@ class PendingRequests:
     # Results
 
     def take_results(self, core: Core, now: Ns, done: tuple[Done, ...]) -> tuple[Done, ...]:
-        """Stop tracking the finished proposals and return the results meant for the driver."""
+        """Stop tracking the completed proposals, and return their results.
+
+        The result of the empty entry that starts an epoch is omitted, because the driver did not
+        propose that entry.
+        """
         if len(done) == 1 and done[0].request_id != OPENING_ENTRY and self._seal is None:
             del self._proposed[done[0].request_id]
             return done

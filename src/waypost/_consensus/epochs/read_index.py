@@ -15,8 +15,8 @@ from waypost._consensus.epochs.pending_requests import PendingRequests
 TIMEOUT_ELECTIONS = 2
 """The timeout of a read index request, as a multiple of the election timeout.
 
-A leader without a quorum steps down and rejects its reads after 1.5 election timeouts, so this
-value leaves time for the rejection to arrive.
+A leader that has lost its quorum rejects pending reads after 1.5 election timeouts. This timeout is
+slightly longer, so that the rejection can arrive first.
 """
 
 
@@ -36,7 +36,7 @@ class ReadIndexRequests:
         self._outbox = outbox
         self._requests = requests
         self._number = int(random() * (1 << 52))
-        self._pending: dict[int, tuple[RequestId, Ns]] = {}  # oldest first
+        self._pending: dict[int, tuple[RequestId, Ns]] = {}  # Ordered from oldest to newest.
         self.deadline: Ns = FOREVER
 
     def request(self, now: Ns, leader: Nid, request_id: RequestId) -> None:
@@ -50,7 +50,7 @@ class ReadIndexRequests:
         self._outbox.send(leader, ReadIndexRequest(self._lineage, self._number))
 
     def on_response(self, number: int, index: Index) -> None:
-        """Handle the leader's response. An index of 0 means that the read was not confirmed."""
+        """Handle the leader's response. An index of 0 means that the read was rejected."""
         request = self._pending.pop(number, None)
         if request is None:
             return

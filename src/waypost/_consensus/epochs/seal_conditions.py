@@ -21,7 +21,10 @@ change is being committed.
 """
 LOCAL_ENGINE = "local"
 MEMBERS_MAX = 9
-"""The maximum number of voters. Each additional voter adds replication work to every write."""
+"""The maximum number of voting members in a cluster.
+
+The number is limited because every write is replicated to every member.
+"""
 
 
 class LivePeers:
@@ -49,7 +52,7 @@ class LivePeers:
 def validate_next_epoch(
     epoch: Epoch, engine: str, members: Mapping[Nid, Peer], first_leader: Nid
 ) -> None:
-    """Raise ``Invalid`` if the proposed epoch could never work, or changes nothing."""
+    """Raise ``Invalid`` if the proposed configuration is invalid or equals the current one."""
     if not members or 0 in members or len(members) > MEMBERS_MAX:
         raise Invalid(
             f"The member list {sorted(members)} is invalid. Specify 1 to {MEMBERS_MAX} nodes with "
@@ -95,10 +98,10 @@ def require_ready_majority(
     learners: Mapping[Nid, Learner],
     living: Set[Nid],
 ) -> None:
-    """Raise an error if a new member is not ready or the next epoch would lack a quorum.
+    """Raise an error if a new member is not ready, or if the next epoch would lack a quorum.
 
-    Liveness is checked separately from log progress, because a node that was up to date at its last
-    contact may have gone down since.
+    A node counts as ready only if it is both up to date and alive. The log position alone is not
+    enough, because the node may have failed since it last reported.
     """
     floor = last - WINDOW_ENTRIES
     ready = 0
@@ -107,9 +110,9 @@ def require_ready_majority(
         if nid == me:
             ready += 1
         elif nid in epoch.members:
-            # Count an existing member only if it has acknowledged at least one entry. Otherwise, it
-            # has either not responded to this leader yet, or cannot vote because its disk has lost
-            # data.
+            # Count an existing member only if it has acknowledged at least one entry. A member
+            # without any acknowledgment has either not responded to this leader yet, or has lost
+            # data and cannot vote.
             ready += nid in living and matches.get(nid, 0) >= max(floor, min(last, 1))
         elif (
             (learner := learners.get(nid)) is None

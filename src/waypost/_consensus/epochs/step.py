@@ -20,9 +20,10 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.peer_messages import PeerMessage
 
 RESPOND_FIRST_BYTES: Final = 4 << 10
-"""The maximum total size of entries that are applied before a step's messages are sent.
+"""The size limit up to which the driver applies a step's entries before sending its messages.
 
-The limit is small so that applying the entries barely delays the messages.
+Applying the entries first lets clients get their responses sooner. The limit is small so that the
+messages to peers are barely delayed.
 """
 
 
@@ -35,17 +36,20 @@ class MemberStatus(msgspec.Struct, frozen=True, gc=False):
     epoch: Epoch
     """The newest known epoch. Its number is 0 if no epoch is known."""
     started: bool
-    """True if this node has started ``epoch``, or False if it still lacks earlier entries."""
+    """True if this node has started ``epoch``. False while it is still fetching earlier entries."""
     released: bool
-    """True if a quorum of ``epoch`` has all earlier entries, so that former members may stop."""
+    """True if a quorum of the members of ``epoch`` has all entries from earlier epochs.
+
+    Removed members can then shut down safely.
+    """
     last: Index
     durable: Index
     commit: Index
     applied: Index
     fresh: Ns
-    """The local time as of which this node's state is known to be up to date.
+    """The latest local time at which this node's state was known to be up to date.
 
-    The value is ``FOREVER`` if the state is always up to date, and 0 if it has never been
+    The value is ``FOREVER`` if the state is always up to date, and 0 if the state has never been
     confirmed.
     """
     matches: tuple[tuple[Nid, Index], ...]
@@ -58,9 +62,12 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     """One unit of work for the driver, such as messages to send and entries to apply."""
 
     send: tuple[tuple[Nid, PeerMessage], ...] = ()
-    """Messages that may be sent immediately. They may be reordered, duplicated or dropped."""
+    """The messages that the driver may send immediately, as (recipient, message) pairs.
+
+    The protocol tolerates messages being reordered, duplicated or dropped.
+    """
     write: Write | None = None
-    """The next disk write. Writes are numbered from 1 without gaps each time the node starts."""
+    """The next disk write, if any. Writes are numbered consecutively, starting at 1 on startup."""
     entries: tuple[Entry, ...] = ()
     """Newly committed entries.
 
@@ -72,20 +79,23 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     """Reads that may be served once this step's entries have been applied."""
     reads_failed: tuple[RequestId, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
-    """The nodes that need the latest snapshot. The driver calls ``snapshot_sent`` for each."""
+    """The snapshot transfers to start, as (recipient, snapshot index) pairs.
+
+    The driver calls ``snapshot_sent`` when a transfer ends.
+    """
     restore: SnapshotMeta | None = None
     """A received snapshot that the driver must load before it applies any more entries."""
     status: MemberStatus | None = None
     """The new status, or None if it is unchanged or only the log indexes have advanced."""
     retired: bool = False
-    """True if this node has been removed, is no longer needed and may stop."""
+    """True if this node has been removed from the cluster and can now shut down safely."""
 
     @property
     def responds_first(self) -> bool:
-        """True if the driver should apply entries and respond to clients before it sends to peers.
+        """True if the driver should apply the entries before it sends this step's messages.
 
-        Applying a few small entries is fast, and a client is waiting for the response. Notifying
-        the peers of the commit is less urgent.
+        Clients are waiting for the entries to be applied, whereas notifying the peers of the commit
+        is less urgent. This order is only used if the entries are small enough to apply quickly.
         """
         size = sum(len(entry.frame) for entry in self.entries)
         return self.write is None and 0 < size <= RESPOND_FIRST_BYTES

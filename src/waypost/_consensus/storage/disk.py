@@ -28,7 +28,7 @@ File = int
 """The handle of an open file."""
 
 LOCK_NAME = "lock"
-_BUFFERS_MAX = 1024  # The most buffers that one pwritev call accepts (IOV_MAX on Linux and macOS).
+_BUFFERS_MAX = 1024  # The buffer limit of one pwritev call (IOV_MAX on Linux and macOS).
 _ZEROS = bytes(1 << 20)
 _RESERVE = 16
 """The number of file descriptors reserved for storage.
@@ -47,7 +47,7 @@ class Disk(Protocol):
         ...
 
     def create(self, name: str, size: int) -> File:
-        """Create a file with ``size`` bytes of zeros, and reserve their space."""
+        """Create a zero-filled file of ``size`` bytes, and preallocate its disk space."""
         ...
 
     def open(self, name: str) -> File:
@@ -67,7 +67,7 @@ class Disk(Protocol):
         ...
 
     def sync(self, file: File) -> None:
-        """Make the file's bytes and length durable."""
+        """Flush the file's contents and size to disk."""
         ...
 
     def rename(self, old: str, new: str) -> None:
@@ -99,12 +99,15 @@ class RealDisk:
         self._keep_reserve()
 
     def _keep_reserve(self) -> None:
-        with contextlib.suppress(OSError):  # No descriptor is available right now.
+        with contextlib.suppress(OSError):  # Ignore the error if the process is out of descriptors.
             while len(self._reserve) < _RESERVE:
                 self._reserve.append(os.dup(self._dir))
 
     def _with_a_file(self, work: Callable[[], _T]) -> _T:
-        """Call ``work``. If file descriptors run out, free a reserved descriptor and retry."""
+        """Call ``work``, which opens a file.
+
+        If the process is out of file descriptors, close one of the reserved descriptors and retry.
+        """
         while True:
             try:
                 return work()
@@ -171,7 +174,10 @@ class RealDisk:
             offset += size
 
     def sync(self, file: File) -> None:
-        """Sync with ``fdatasync``, or on macOS with ``F_FULLFSYNC`` to flush the drive cache."""
+        """Flush a file to disk with ``fdatasync``.
+
+        On macOS, use ``F_FULLFSYNC`` instead, which also flushes the drive's cache.
+        """
         if _FULLFSYNC is None:
             os.fdatasync(file)
         else:
@@ -198,7 +204,7 @@ def read_at(file: File, offset: int, size: int) -> bytes:
 
 
 def _reserve(file: File, size: int) -> None:
-    """Allocate the blocks now, so that later writes cannot run out of space."""
+    """Preallocate disk space for the file, so that later writes cannot run out of space."""
     if hasattr(os, "posix_fallocate"):
         try:
             os.posix_fallocate(file, 0, size)

@@ -21,7 +21,7 @@ _HEAD_MAGIC = b"WAYPOST\n"
 
 
 class SegmentHead(msgspec.Struct, frozen=True, gc=False):
-    """A segment's identity and the state of the log at the start of the segment."""
+    """A segment header, which identifies the segment and records the log state at its start."""
 
     cluster: int
     node: int
@@ -30,7 +30,7 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     segment: int
     """A random id that is repeated in every batch header of this segment.
 
-    It prevents leftover data from another file from being mistaken for a batch.
+    Recovery checks the id, so that leftover data from another file is not mistaken for a batch.
     """
     first: Index
     """The index that follows the last entry of the previous segment."""
@@ -44,11 +44,11 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     previous_end: int
     """The number of durable bytes in the previous segment."""
     durable_end: int
-    """The number of bytes that were already durable when the file received its final name."""
+    """The number of bytes that had been synced when the temporary segment file was renamed."""
 
 
 def encode_head(head: SegmentHead) -> bytes:
-    """Encode both copies of a segment header."""
+    """Encode a segment header. The result contains two identical copies for redundancy."""
     hard, snap = head.hard, head.snap
     data = _HEAD.pack(
         _HEAD_MAGIC,
@@ -82,7 +82,7 @@ def encode_head(head: SegmentHead) -> bytes:
 
 
 def head_version(data: bytes) -> int | None:
-    """Return the format version of the first intact copy, or None if both are damaged."""
+    """Return the format version in a segment header, or None if both header copies are damaged."""
     for start in (0, SECTOR):
         copy = data[start : start + SECTOR]
         if (

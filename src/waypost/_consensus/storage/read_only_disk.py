@@ -14,14 +14,14 @@ from waypost._consensus.storage.disk import LOCK_NAME, File, read_at
 
 
 class ReadOnlyDisk:
-    """A ``Disk`` that rejects all changes except ``unlink``, which only hides the file."""
+    """A ``Disk`` that never modifies files. Writes raise an error, and ``unlink`` is simulated."""
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self._root = Path(root)
         self._removed: set[str] = set()
 
     def names(self) -> list[str]:
-        """Return the sorted file names, excluding the lock file and hidden files."""
+        """Return the sorted file names, except the lock file and files passed to ``unlink``."""
         found = {path.name for path in self._root.iterdir() if path.is_file()}
         return sorted(found - self._removed - {LOCK_NAME})
 
@@ -29,7 +29,7 @@ class ReadOnlyDisk:
         return (self._root / name).stat().st_size
 
     def holder(self) -> str:
-        """Return the id of the process that holds the directory lock, or "" if it is unlocked."""
+        """Return the id of the process that has locked the directory, or "" if none has."""
         try:
             with (self._root / LOCK_NAME).open("rb") as lock:
                 try:

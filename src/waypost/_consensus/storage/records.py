@@ -38,12 +38,14 @@ from waypost._consensus.core.entry import (
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 
 SECTOR = 512
-"""The smallest sector size of common disks. A crash can interrupt a write at any sector boundary.
+"""The smallest sector size of common disks, in bytes.
+
+A crash can interrupt a write at any sector boundary, so batches are aligned to this size.
 """
 BODY_START = 2 * SECTOR
 """The offset of the first batch in a segment."""
 BATCH_HEADER_BYTES = 56
-"""The size of a batch header, which is fixed by the file format (see ``_BATCH``)."""
+"""The size of a batch header in bytes. ``_BATCH`` defines the header layout."""
 
 KIND_HARD = LOCAL_KINDS
 KIND_TRUNCATE = LOCAL_KINDS + 1
@@ -70,7 +72,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     body_bytes: int
     frames: int
     durable_end: int
-    """The offset up to which the segment was durable when this batch was written."""
+    """The offset up to which the segment had been synced to disk when this batch was written."""
     last: Index
     """The last index of the log after this batch."""
     frames_crc: int
@@ -92,7 +94,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class Truncate(msgspec.Struct, frozen=True, gc=False):
-    """A record that the log was truncated from index ``start`` onward."""
+    """A log record stating that the entries from index ``start`` onward were removed."""
 
     start: Index
 
@@ -104,13 +106,13 @@ class Hole(msgspec.Struct, frozen=True, gc=False):
 
 
 class EpochStarted(msgspec.Struct, frozen=True, gc=False):
-    """A record that this node has started ``epoch``."""
+    """A log record stating that this node has started ``epoch``."""
 
     epoch: Epoch
 
 
 class EpochLeft(msgspec.Struct, frozen=True, gc=False):
-    """A record that this node has left its previous epoch but has not started ``epoch`` yet."""
+    """A log record stating that this node has left its old epoch and will start ``epoch`` next."""
 
     epoch: Epoch
 
@@ -176,7 +178,10 @@ def encode_batch_header(
 
 
 def batch_at(data: bytes, offset: int, segment: int) -> BatchHeader | None:
-    """Return the header of this segment's batch at ``offset``, or None."""
+    """Return the batch header at ``offset``, or None if there is no valid header there.
+
+    A header is only valid if it contains the segment id ``segment``.
+    """
     if offset < 0 or offset + BATCH_HEADER_BYTES > len(data):
         return None
     magic, crc, found, at, body_bytes, frames, durable_end, last, frames_crc, notes = (
@@ -190,7 +195,7 @@ def batch_at(data: bytes, offset: int, segment: int) -> BatchHeader | None:
 
 
 def next_batch(data: bytes, offset: int, segment: int) -> BatchHeader | None:
-    """Return the header of this segment's first batch at or after ``offset``."""
+    """Return the first valid batch header at or after ``offset``, or None if there is none."""
     magic = _BATCH_MAGIC.to_bytes(4, "little")
     while (offset := data.find(magic, offset)) >= 0:
         if offset % SECTOR == 0 and (header := batch_at(data, offset, segment)):
@@ -200,7 +205,11 @@ def next_batch(data: bytes, offset: int, segment: int) -> BatchHeader | None:
 
 
 def frames_crc(frames: Sequence[bytes]) -> int:
-    """Return a checksum of the frames' header checksums, which ties a batch to its frames."""
+    """Return a combined checksum of the frames, computed from their header checksums.
+
+    The batch header stores this value, so that recovery can verify that the frames belong to the
+    batch.
+    """
     return zlib.crc32(b"".join([frame[:4] for frame in frames]))
 
 
@@ -228,12 +237,12 @@ def encode_hole(index: Index) -> bytes:
 
 
 def encode_started(epoch: Epoch) -> bytes:
-    """Encode a record that this node has started ``epoch``."""
+    """Encode a log record stating that this node has started ``epoch``."""
     return pack(KIND_EPOCH, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
 def encode_left(epoch: Epoch) -> bytes:
-    """Encode a record that this node has left its previous epoch in order to join ``epoch``."""
+    """Encode a log record stating that this node has left its old epoch to join ``epoch``."""
     return pack(KIND_LEFT, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
@@ -306,7 +315,7 @@ def _epoch_record(kind: int, payload: bytes) -> Record | None:
     try:
         epoch = decode_epoch(payload)
     except msgspec.MsgspecError:
-        return None  # The checksum is valid, so a newer version may have written the record.
+        return None  # The record is intact, so it may come from a newer Waypost version.
     return EpochStarted(epoch) if kind == KIND_EPOCH else EpochLeft(epoch)
 
 

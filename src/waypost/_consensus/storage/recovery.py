@@ -44,9 +44,10 @@ from waypost._consensus.storage.replay import Damage, ReplayedLog
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """The content of a segment file. ``end`` is None for the newest, still open segment.
+    """The contents of a segment file.
 
-    Trailing zeros may be omitted from ``data``.
+    ``end`` is the offset at which the segment's data ends, or None for the newest segment. Trailing
+    zeros may be omitted from ``data``.
     """
 
     file: str
@@ -56,10 +57,10 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 def chain_of(heads: Mapping[str, SegmentHead]) -> list[str]:
-    """Return the files that make up the log, oldest first.
+    """Return the names of the segment files that make up the log, oldest first.
 
-    The chain is followed backward from the newest segment. Any other files are left over from a
-    crash while segments were being replaced or deleted.
+    Each segment header refers to the previous segment, so the list is built backward from the
+    newest segment. Files that are not reached this way are leftovers from a crash.
     """
     by_number = {head.number: file for file, head in heads.items()}
     file: str | None = max(heads, key=lambda file: heads[file].number)
@@ -109,10 +110,10 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
 
 
 def _durable_end(segment: Segment, at: int) -> int:
-    """Return the offset up to which the segment is known to have been durable.
+    """Return the offset up to which the segment is known to have been synced to disk.
 
-    For the newest segment, this is the highest value recorded in the segment header or in any batch
-    header from offset ``at`` onward.
+    For the newest segment, this is the highest ``durable_end`` in the segment header or in any
+    batch header from offset ``at`` onward.
     """
     if segment.end is not None:
         return segment.end
@@ -168,9 +169,10 @@ def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
 def _judge_tail(
     log: ReplayedLog, segment: Segment, header: BatchHeader, damaged: list[tuple[int, int]]
 ) -> None:
-    """Check whether an interrupted write explains the damage in a batch at the end of the log.
+    """Handle a damaged batch at the end of the log.
 
-    If so, the batch is discarded. Otherwise, record that acknowledged writes may be lost.
+    If the damage looks like an interrupted write, discard the batch. Otherwise, record that
+    acknowledged writes may have been lost.
     """
 
     if any(sector_is_missing(segment.data, start, end) for start, end in damaged):

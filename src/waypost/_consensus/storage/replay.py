@@ -71,11 +71,11 @@ class ReplayedLog:
         self.epoch: Epoch | None = None
         self.left: Epoch | None = None
         self.suspicion: Damage | None = None
-        """The damage that may have destroyed promises or acknowledged writes, if any."""
+        """The damage that may have caused votes or acknowledged writes to be lost, or None."""
         self.notes: list[Damage] = []
         """All anomalies found, including those that caused no data loss."""
         self.low: Index = 1
-        """The lowest index that the newest segment has changed."""
+        """The lowest log index that was written or truncated in the newest segment."""
         self.is_restarted = False
         """True if the newest segment discards all entries of the older segments.
         """
@@ -84,10 +84,10 @@ class ReplayedLog:
         self._lost_bytes = 0  # The number of unreadable bytes since the last intact batch header.
         self._lost_at: Damage | None = None  # The location of the latest unreadable bytes.
         self._replaced: _DoubtfulEntries | None = None
-        # Unreadable bytes that may have contained a hard state record.
+        # The location of unreadable bytes that may have contained a hard state record.
         self._promises_lost: Damage | None = None
         self._promises_damaged: Damage | None = None  # A hard state record with a corrupt payload.
-        # Unreadable bytes that may have recorded the start of an epoch.
+        # The location of unreadable bytes that may have contained an ``EpochStarted`` record.
         self._epoch_lost: Damage | None = None
         self._epoch_damaged: Damage | None = None
 
@@ -186,8 +186,8 @@ class ReplayedLog:
             case HardState() as hard:
                 self.hard = hard
                 if hard.promised.epoch <= self._epoch_number:
-                    # The promised ballot is not from a newer epoch, so the unreadable bytes cannot
-                    # have recorded the start of one.
+                    # The promised ballot does not belong to a newer epoch. The unreadable bytes
+                    # therefore cannot have contained the record of a new epoch.
                     self._epoch_lost = None
                 self._promises_lost = self._promises_damaged = None
             case EpochStarted(epoch):
@@ -226,8 +226,8 @@ class ReplayedLog:
             self._truncate(last + 1)
         missing = last - self.last
         if missing > self._lost_bytes // HEADER_BYTES:
-            # The unreadable bytes are too few to have contained all missing entries. They must have
-            # contained a snapshot record that moved the log forward.
+            # The unreadable region is too small to have held all missing entries. It must instead
+            # have held a snapshot record, after which the log continued at a higher index.
             self._restart(last + 1, 0)
             return
         for index in range(self.last + 1, last + 1):
@@ -235,11 +235,14 @@ class ReplayedLog:
             self.faulty[index] = self._lost_at or where
 
     def _doubt_above_commit(self, last: Index, where: Damage) -> _DoubtfulEntries:
-        """Return the range of uncommitted entries that unreadable frames may have replaced."""
+        """Return the range of uncommitted entries that may be outdated.
+
+        An unreadable part of the file may have contained a record that replaced these entries.
+        """
         return _DoubtfulEntries(max(self.hard.commit, self.mark.index), last, where)
 
     def _distrust(self) -> None:
-        """Mark the entries that unreadable frames may have replaced as faulty."""
+        """Mark entries as faulty if an unreadable record may have replaced them."""
         if self._replaced is None:
             return
         commit, last, where = self._replaced.commit, self._replaced.last, self._replaced.where
@@ -272,7 +275,7 @@ class ReplayedLog:
             self.faulty = {i: why for i, why in self.faulty.items() if first <= i <= last}
 
     def cut(self, start: Index) -> None:
-        """Drop the entries from ``start`` onward, and clear the record of possible data loss."""
+        """Drop the entries from ``start`` onward, and clear the data loss warning."""
         self._truncate(start)
         self.suspicion = None
 

@@ -32,7 +32,10 @@ from waypost.errors import CorruptData, Invalid
 FLAG = "--accept-data-loss"
 _CHUNK = bytes(1 << 20)
 _BATCH_BYTES = 4 << 20
-"""The approximate batch size when a segment is copied, which bounds the size of each write."""
+"""The approximate size of each batch when a segment is copied at startup.
+
+Splitting the copy into batches bounds the size of each write.
+"""
 
 
 class StoredBatch(msgspec.Struct, frozen=True, gc=False):
@@ -59,7 +62,7 @@ class RecoveredDirectory(msgspec.Struct, frozen=True):
     chain: tuple[tuple[str, SegmentHead], ...]
     """The log's segment files and their headers, oldest first."""
     stale: tuple[str, ...]
-    """Segment files that are not part of the log. They are deleted once a new segment exists."""
+    """Obsolete segment files, which are deleted after the next segment has been created."""
     number: int
     """The highest segment number used so far."""
     notes: tuple[str, ...]
@@ -94,7 +97,7 @@ def recover_directory(
         what = f"Entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
         doubts.append(Damage(chain[0], 0, what))
     if doubts and not accept_data_loss:
-        raise _refusal(doubts[0], snap.index + 1)  # This damage cannot be repaired from peers.
+        raise _refusal(doubts[0], snap.index + 1)  # Peers cannot repair this kind of damage.
 
     doubts += _join(log, snap, newest, has_peers=has_peers)
     if log.suspicion is not None:
@@ -118,8 +121,8 @@ def recover_directory(
         raise _refusal(doubts[0], reach + 1)
 
     log.hard = HardState(
-        # Use the highest promised ballot from any segment header, even an obsolete one, because a
-        # promise must never be withdrawn.
+        # A node must never go back on a promise, so use the highest promised ballot from all
+        # segment headers, including those of obsolete segments.
         max([log.hard.promised, *(head.hard.promised for head in heads.values())]),
         log.hard.accepted,
         min(max(log.hard.commit, snap.index), reach),
@@ -137,7 +140,7 @@ def recover_directory(
 
 
 def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
-    """Return the newest epoch in the log or the snapshot that this node has not started."""
+    """Return the newest recorded epoch if this node has not started it yet, or else None."""
     number = log.epoch.number if log.epoch is not None else 0
     left: Epoch | None = None
     for epoch in (log.left, snap_epoch):
@@ -147,9 +150,9 @@ def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
 
 
 def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[StoredBatch, ...]:
-    """Return a batch that records the current and upcoming epochs, for the start of a segment.
+    """Return the batch that records the current and next epochs at the start of a new segment.
 
-    The result is empty if neither epoch is known.
+    Return an empty tuple if both ``epoch`` and ``left`` are None.
     """
     frames: list[bytes] = []
     if epoch is not None:
@@ -223,7 +226,10 @@ def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[s
 def _read_log(
     disk: Disk, heads: dict[str, SegmentHead], snap: SnapshotMeta, *, accept_data_loss: bool
 ) -> tuple[list[str], ReplayedLog]:
-    """Replay the log. If data loss is accepted, skip segments that follow a gap."""
+    """Replay the log segments.
+
+    If a segment is missing and ``accept_data_loss`` is True, ignore the segments after the gap.
+    """
     usable = dict(heads)
     while True:
         chain = chain_of(usable) if usable else []
@@ -260,7 +266,7 @@ def _read_used(disk: Disk, file: File) -> bytes:
 
 
 def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -> list[Damage]:
-    """Make the log continue after the snapshot, and return any inconsistencies found."""
+    """Align the log with the snapshot, and return any inconsistencies between the two."""
     doubts: list[Damage] = []
     if log.last < snap.index:
         what = f"The log ends at {log.last}, before the snapshot at {snap.index}"
@@ -273,8 +279,9 @@ def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -
         what = f"Entry {snap.index} does not match the snapshot"
     if not has_peers:
         doubts.append(Damage(file, 0, what))
-        # A mismatch is only reported on a node without peers. In a cluster, it can result from a
-        # harmless crash after a received snapshot was saved but before the log recorded it.
+        # Report a mismatch only if the node has no peers. In a cluster, a mismatch can be harmless:
+        # the node may have crashed after saving a peer's snapshot but before recording that
+        # snapshot in the log.
     log.restart_after(snap)
     return doubts
 

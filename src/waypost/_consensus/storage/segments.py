@@ -32,9 +32,10 @@ from waypost.errors import ReadOnly, StorageFailed
 
 _ZEROS = memoryview(bytes(1 << 20))
 _RESERVE_BYTES = 64 << 10
-"""The free space in the small segment that is created if the disk is nearly full at startup.
+"""The free space in the fallback segment, which is used if the disk is nearly full at startup.
 
-It lets the node start and serve reads, so it only has to fit a few writes.
+The fallback segment only exists to let the node start and serve reads, so room for a few writes is
+enough.
 """
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
@@ -57,7 +58,10 @@ class _Spare(msgspec.Struct, frozen=True, gc=False):
 
 
 class Segments:
-    """The segment files of one log. One thread writes, and another may call ``prepare``."""
+    """Manages the segment files of a write-ahead log.
+
+    All methods must be called from one thread, except ``prepare``, which may run on another thread.
+    """
 
     def __init__(
         self,
@@ -77,7 +81,7 @@ class Segments:
         self._failure: str | None = None
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()
-        self.sealed: list[tuple[str, SegmentHead]] = []  # oldest first
+        self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
         # The active segment
         self.name = ""
         self._head: SegmentHead
@@ -108,12 +112,12 @@ class Segments:
 
     @property
     def needs_spare(self) -> bool:
-        """True if the active segment is half full and there is no spare."""
+        """True if the active segment is half full and the next segment is not allocated yet."""
         return self._spare is None and 2 * self.end >= self._size
 
     @property
     def needs_mark(self) -> bool:
-        """True if all batches are durable, but no header on disk records this yet."""
+        """True if all batches have been synced, but no header on disk records that fact yet."""
         return self._recorded_end < self.durable_end == self.end < self._size
 
     def has_room(self, need: int) -> bool:
@@ -146,7 +150,7 @@ class Segments:
         self.durable_end = self.end
 
     def prepare(self) -> None:
-        """Prepare the next segment and fill it with zeros, which makes later syncs faster."""
+        """Preallocate the next segment. The file is filled with zeros to speed up later syncs."""
         with self._preparing:
             self.check()
             if self._spare is None:
@@ -156,7 +160,7 @@ class Segments:
         """Close the active segment and start a new segment.
 
         The new segment starts with ``batches`` and has room for at least ``need`` more bytes. If
-        the disk is full, this raises ``ReadOnly`` and changes nothing.
+        the disk is full, raise ``ReadOnly`` and keep the current segment.
         """
         with self._preparing:
             need += sum(batch.padded_bytes for batch in batches)

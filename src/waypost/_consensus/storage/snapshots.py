@@ -31,9 +31,15 @@ from waypost._consensus.storage.disk import Disk, File
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 RETAINED_SNAPSHOTS = 2
-"""The number of snapshots to retain. The older snapshot is a fallback if the newer is damaged."""
+"""The number of snapshots to keep on disk.
+
+The older snapshot serves as a fallback in case the newer snapshot is damaged.
+"""
 CHUNK_BYTES_MAX = 64 << 20
-"""The maximum chunk size, which prevents a corrupt length from causing a huge allocation."""
+"""The maximum size of a snapshot chunk.
+
+The limit prevents a corrupt length field from causing a huge memory allocation.
+"""
 VERSION = 2
 
 _MAGIC = b"WPSNAP\r\n"
@@ -70,7 +76,7 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, *, cluster: int, node: Nid) -> None:
         self.notes: list[str] = []
-        """Descriptions of damaged snapshots, for the node to log."""
+        """Warnings about damaged snapshots. The caller should write them to the server log."""
         self._disk = disk
         self._cluster = cluster
         self._node = node
@@ -86,10 +92,10 @@ class SnapshotStore:
 
     @property
     def floor(self) -> Index:
-        """The index up to which the log may be deleted with ``Wal.drop_below``.
+        """The index up to which log entries may be deleted with ``Wal.drop_below``.
 
-        It is 0 until there are two snapshots, because the whole log is needed if the only snapshot
-        turns out to be damaged.
+        The value is 0 until there are two snapshots. If the only snapshot were damaged, the whole
+        log would be needed to rebuild the state.
         """
         return (
             self._retained[RETAINED_SNAPSHOTS - 1]
@@ -98,7 +104,7 @@ class SnapshotStore:
         )
 
     def begin(self, snap: SnapshotMeta, epoch: Epoch) -> "SnapshotWriter":
-        """Start writing a snapshot. The store ignores it until ``finish`` is called."""
+        """Start writing a new snapshot, which becomes visible when ``finish`` is called."""
         return SnapshotWriter(self._disk, snap, epoch, self._cluster, self._node, self._adopt)
 
     def newest(self) -> "StoredSnapshot | None":
@@ -214,7 +220,7 @@ class SnapshotWriter:
         return self._snap
 
     def abort(self) -> None:
-        """Delete the unfinished file. This does nothing after ``finish`` or an earlier call."""
+        """Delete the unfinished file. Do nothing if the writer has finished or was aborted."""
         try:
             if self._file >= 0:
                 self._disk.close(self._file)
@@ -258,7 +264,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     epoch: Epoch | None
     bytes: int
     sha256: str
-    """The SHA-256 of all chunks."""
+    """The SHA-256 digest of the concatenated chunks."""
 
 
 def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:

@@ -37,7 +37,10 @@ from waypost._consensus.storage.restart import (
 from waypost._consensus.storage.segments import LogPosition, Segments
 
 SEGMENT_BYTES = 16 << 20
-"""The size of a segment file. It is small because each segment is read into memory at startup."""
+"""The size of a segment file.
+
+Each segment is read into memory at startup, so segments are kept small.
+"""
 
 
 def random_id() -> int:
@@ -52,7 +55,7 @@ class Wal:
         """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
         log = found.log
         self.notes = found.notes
-        """Anomalies found during recovery, for the node to log."""
+        """Warnings from recovery. The caller should write them to the server log."""
         self._segments = segments
         self._last = log.last
         self._chain = log.chain_at(log.last)  # The last entry's checksum, or 0 if unknown.
@@ -77,12 +80,14 @@ class Wal:
         accept_data_loss: bool = False,
         generate_id: Callable[[], int] = random_id,
     ) -> "tuple[Wal, Boot]":
-        """Recover the log and start a new segment. Serve no requests until this returns.
+        """Recover the log from disk and start a new segment.
 
-        ``snap`` is the newest verified snapshot, and ``snap_epoch`` is the epoch stored with it. If
-        the node has peers, damage is reported in the returned ``Boot``. Otherwise, damage raises
-        ``CorruptData``, unless ``accept_data_loss`` allows discarding the log from the first
-        damaged entry.
+        The node must not serve requests until this method returns. ``snap`` is the newest verified
+        snapshot, and ``snap_epoch`` is the epoch stored in that snapshot.
+
+        If the node has peers, any damage is reported in the returned ``Boot``. Without peers,
+        damage raises ``CorruptData``. If ``accept_data_loss`` is True, the log is instead truncated
+        at the first damaged entry.
         """
         segments = Segments(
             disk, cluster=cluster, node=node, segment_bytes=segment_bytes, generate_id=generate_id
@@ -113,9 +118,10 @@ class Wal:
         return self._segments.needs_spare
 
     def write(self, writes: Sequence[Write]) -> Seq:
-        """Append writes as one batch, sync if any write requires it, and return ``durable_seq``.
+        """Append ``writes`` as one batch, and return the last durable sequence number.
 
-        If both the segment and the disk are full, this raises ``ReadOnly`` and writes nothing.
+        The batch is synced to disk if any of the writes requires it. If a new segment is needed but
+        the disk is full, raise ``ReadOnly`` without writing anything.
         """
         segments = self._segments
         segments.check()

@@ -25,16 +25,16 @@ _MARK_AFTER_SECONDS: Final = 0.05
 A busy log does not need this extra record, because each new batch carries the same information.
 """
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
-"""How often to retry while the disk is full.
+"""The interval between attempts to write while the disk is full.
 
-Writes resume soon after space is freed, without a busy loop.
+The interval is short enough for writes to resume soon after space is freed, but avoids a busy loop.
 """
 _Job = Callable[[], None]
 Ts = TypeVarTuple("Ts")
 
 
 class DiskThread:
-    """A thread with exclusive access to the write-ahead log for as long as it runs."""
+    """A thread that performs all writes to the write-ahead log."""
 
     def __init__(
         self,
@@ -62,9 +62,9 @@ class DiskThread:
         self._thread.start()
 
     def submit(self, write: Write) -> None:
-        """Queue a write.
+        """Queue a write for the disk thread.
 
-        Once it is durable, ``on_durable(seq, writes)`` is called on the event loop.
+        When the write is durable, the ``on_durable`` callback is called on the event loop.
         """
         self._queue.put(write)
 
@@ -132,8 +132,8 @@ class DiskThread:
         try:
             durable = self._wal.write(writes)
         except ReadOnly:
-            # Nothing was written. The caller retries these writes when space is available, because
-            # the consensus core expects every write to become durable.
+            # The disk is full, and nothing was written. The consensus core expects every write to
+            # succeed eventually, so the caller retries these writes when space is available.
             self._found_space(False)
             return False
         self.on_synced(seconds := time.perf_counter() - begun)

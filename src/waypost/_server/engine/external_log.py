@@ -61,7 +61,7 @@ class ExternalLogs(Protocol):
         ...
 
     async def require_private(self, settings: dict[str, str]) -> None:
-        """Raise ``Invalid`` if unauthenticated clients can write to the log with these settings."""
+        """Raise ``Invalid`` if the log described by ``settings`` allows unauthenticated writes."""
         ...
 
     async def stop(self) -> None:

@@ -28,16 +28,20 @@ P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
 
 FRESHNESS_CACHE_NS: Final = 1_000_000
-"""How long ``fresh_ns`` is cached, to avoid rebuilding the member's status for every read."""
+"""How long the value of ``fresh_ns`` is cached.
+
+Computing the value requires building the member's status, which is too slow to do for every read.
+"""
 MEMBER: Final = "member"
-"""The role that all nodes report when the log is stored externally and there is no leader."""
+"""The role that every node reports when the log is stored in etcd, where there is no leader."""
 
 
 class MemberEngine:
-    """Implements ``Engine`` for the node and ``Environment`` for the driver.
+    """The consensus engine of a running server.
 
-    Without storage, every write is acknowledged immediately. The status then reports that the data
-    is not durable, unless the log is external.
+    This class implements the ``Engine`` interface for the node and the ``Environment`` interface
+    for the driver. If ``storage`` is None, disk writes are skipped and acknowledged immediately.
+    The status then reports the data as not durable, unless an external log stores the data.
     """
 
     def __init__(
@@ -53,7 +57,11 @@ class MemberEngine:
         time_of_member: "MemberTime",
         external_logs: ExternalLogs | None = None,
     ) -> None:
-        """Create the engine. ``applied`` is the index of the snapshot in ``sink``, or 0."""
+        """Create the engine.
+
+        ``applied`` is the log index of the snapshot that has been loaded into ``sink``, or 0 if no
+        snapshot was loaded.
+        """
         self._member = member
         self._me = me
         self._name = name
@@ -127,17 +135,20 @@ class MemberEngine:
 
     @property
     def member_status(self) -> MemberStatus:
-        """The consensus member's status, which may be ahead of the applied state."""
+        """The consensus member's status, which may reflect entries that are not applied yet."""
         return self._member.status
 
     @property
     def can_append(self) -> bool:
-        """True if this node is the leader or uses an external log, where any node may append."""
+        """True if this node may append to the log.
+
+        This is the case on the leader, and on every node if the log is external.
+        """
         return self._driver.status.role == "leader"
 
     @property
     def leader_nid(self) -> int:
-        """The leader's node id, or 0 if there is no leader. An external log never has one."""
+        """The leader's node id, or 0 if no leader is known or the log is external."""
         return self._driver.status.leader if self._external is None else 0
 
     @property
@@ -214,7 +225,7 @@ class MemberEngine:
         self._feed(self._member.transfer, to)
 
     def begin_epoch(self, epoch: Epoch) -> None:
-        """Enter the first epoch, which was just bootstrapped or was received from another node."""
+        """Enter this node's first epoch, after creating a cluster or joining an existing one."""
         self._feed(self._member.begin_epoch, epoch)
 
     async def stop(self) -> None:
@@ -292,7 +303,10 @@ class MemberEngine:
     def _feed(
         self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
     ) -> None:
-        """Pass an input to the member and run the driver. An unexpected error stops the node."""
+        """Call a member method with the current time, and then run the resulting work.
+
+        An unexpected error stops the node.
+        """
         now = self._time.see()
         try:
             method(now, *args, **options)
@@ -300,7 +314,8 @@ class MemberEngine:
         except CorruptData as error:
             self.fail(error)
         except WaypostError:
-            # The error affects only this input, so run any pending work before re-raising it.
+            # This error only rejects the current request, and the node keeps running. Finish any
+            # pending work before re-raising the error.
             self._driver.run(now)
             raise
         except Exception as error:
@@ -333,7 +348,7 @@ class MemberEngine:
 
     def _on_durable(self, seq: int, writes: int) -> None:
         if self._failure is not None:
-            return  # The node has failed, and its pending requests have already received errors.
+            return  # All pending requests were already rejected when the node failed.
         self._writes_under_way -= writes
         self._feed(self._member.persisted, seq)
 
@@ -374,7 +389,11 @@ class MemberEngine:
         )
 
     def settled(self) -> None:
-        """Let the node append its next batch, set the timer, and start a snapshot if one is due."""
+        """Handle the end of a driver run.
+
+        This lets the node append its next batch, resets the timer, and starts a snapshot if one is
+        due.
+        """
         if self.trace.following is not None:
             self.trace.progressed(self.trace.following, self._member.status)
         self._sink.settled()
@@ -384,7 +403,7 @@ class MemberEngine:
     # Results and failures
 
     def change_completed(self, done: Done) -> None:
-        """Complete the pending ``change`` call with the result of its epoch change."""
+        """Resolve the pending ``change`` call with the result of the epoch change."""
         change = self._changes.get(done.request_id)
         if change is None or change.done():
             return
@@ -408,7 +427,10 @@ class MemberEngine:
         self._sink.refused(request_id, error)
 
     def not_applied(self, error: Exception) -> None:
-        """Stop the node, because skipping an entry would make its state diverge from its peers."""
+        """Stop the node after a committed entry could not be applied.
+
+        Skipping the entry would make this node's state differ from the state on the other nodes.
+        """
         self.fail(unapplied(self._driver.applied, error))
 
     def fail(self, error: BaseException) -> None:
@@ -454,7 +476,10 @@ class MemberEngine:
 
 
 def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: bool) -> None:
-    """Log a change of leader, epoch or role. ``all_append`` means that the log has no leader."""
+    """Log a change of leader, epoch or role.
+
+    ``all_append`` is True if the log is external, in which case there is no leader.
+    """
     if (before.leader, before.epoch.number) != (now.leader, now.epoch.number):
         write, leader = log.info, now.epoch.members.get(now.leader)
         summary = f"the leader is {leader.name}" if leader else "there is no leader"

@@ -7,16 +7,16 @@ from typing import Final
 from waypost._consensus.core.contract import FOREVER
 
 LATE_NS: Final = 5_000_000
-"""The delay beyond which a late timer indicates that the process was stalled.
+"""How late a timer must fire for the process to be considered stalled.
 
-Normal timer jitter is about 1 ms, so it stays below this threshold.
+The threshold is well above the normal timer jitter of about 1 ms.
 """
 
 
 class MemberTime:
-    """A clock that stores its last reading, which is the time last passed to the member.
+    """A clock that remembers the last time that was passed to the consensus member.
 
-    A newly created consensus core uses that reading as its start time.
+    A newly created consensus core uses the remembered time as its start time.
     """
 
     __slots__ = ("clock", "now")
@@ -63,9 +63,9 @@ class Alarm:
         late_ns = self._clock() - self._at_ns
         self._timer = None
         if late_ns > LATE_NS:
-            # This node was stalled, so it must read pending messages before the tick (rule D6 in
-            # _consensus.core.contract). Otherwise it would start an election while its leader's
-            # heartbeats are still unread. Deferring twice lets the event loop poll its sockets.
+            # The process was stalled, so heartbeats from the leader may be waiting in the sockets.
+            # Running the tick first could start an unnecessary election. Defer the tick by two
+            # event loop iterations, so that the loop reads from its sockets first.
             self._loop.call_soon(self._loop.call_soon, self._now)
         else:
             self._now()

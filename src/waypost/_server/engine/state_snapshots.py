@@ -30,20 +30,30 @@ from waypost.errors import CorruptData
 log = logging.getLogger("waypost.consensus")
 
 SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
-"""Minimum log growth between snapshots. A smaller log is quick to replay at startup."""
-_PAUSE_S: Final = 2.0
-"""Minimum pause after a small snapshot, so that heavy writes do not cause constant snapshots.
+"""The minimum number of bytes by which the log must grow between snapshots.
 
-The pause is skipped once the log has grown by four times ``SNAPSHOT_LOG_BYTES_MIN``.
+A smaller log can be replayed quickly at startup, so a snapshot would not be worth the cost.
+"""
+_PAUSE_S: Final = 2.0
+"""The minimum time between two small snapshots.
+
+Without this pause, a high write rate would cause back-to-back snapshots. The pause ends early once
+the log has grown by four times ``SNAPSHOT_LOG_BYTES_MIN``.
 """
 _TURN_S_MAX: Final = 0.015
-"""Maximum CPU time spent encoding before yielding, which limits the added request latency."""
-_TURN_BYTES_MAX: Final = 4 << 20
-"""Maximum bytes encoded before yielding, which limits the size of the write buffer."""
-_LARGE_BYTES: Final = 32 << 20
-"""The minimum snapshot size at which freed memory is returned to the operating system afterward.
+"""The maximum CPU time to spend encoding a snapshot before yielding to the event loop.
 
-Smaller snapshots free too little memory to justify the cost.
+This limits the latency that a snapshot adds to requests.
+"""
+_TURN_BYTES_MAX: Final = 4 << 20
+"""The maximum number of snapshot bytes to encode before yielding to the event loop.
+
+This limits the size of the write buffer.
+"""
+_LARGE_BYTES: Final = 32 << 20
+"""The snapshot size from which the node returns unused memory to the operating system.
+
+Writing a smaller snapshot leaves too little unused memory to make this worthwhile.
 """
 COMPACT_ENTRIES: Final = 1024
 """The number of applied entries after which a node without a disk truncates its in-memory log.
@@ -74,7 +84,10 @@ class Storage:
 
 
 class OwnSnapshots:
-    """Manages a node's snapshots. Without a disk, it only truncates the in-memory log."""
+    """Writes and loads a node's snapshots.
+
+    A node without a disk writes no snapshots, so this class only truncates its in-memory log.
+    """
 
     def __init__(
         self,
@@ -119,7 +132,10 @@ class OwnSnapshots:
 
     @property
     def is_due(self) -> bool:
-        """True if a snapshot should start now. This requires all applied entries to be durable."""
+        """True if a snapshot should be started now.
+
+        A snapshot is never due until all applied entries have been written to disk.
+        """
         driver = self._driver
         is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
         return (
@@ -135,8 +151,8 @@ class OwnSnapshots:
         if self._task is None:
             self._driver.applied_bytes = 0
             # Capture the log position and the state now, because more entries may be applied before
-            # the task runs. Take the position from the driver, since the state's own revision does
-            # not advance for entries that change nothing.
+            # the task runs. The position must come from the driver. The state's revision can lag
+            # behind, because entries that change nothing do not increase it.
             snap, epoch = self._driver.capture()
             _, chunks = self._sink.dump()
             self._task = asyncio.get_running_loop().create_task(self._write(snap, epoch, chunks))
@@ -205,9 +221,9 @@ async def _store(
             size += len(chunk)
             paused_s = time.thread_time()
             await asyncio.to_thread(writer.add, chunk)
-            # The busier the event loop was during this write, the more time the next encoding step
-            # gets. With a fixed step size, the snapshot would fall behind under heavy load, and the
-            # in-memory log would keep growing.
+            # Give the next encoding step more CPU time if the event loop was busy during this
+            # write. With a fixed time slice, the snapshot would progress too slowly on a busy node,
+            # and the in-memory log would keep growing.
             turn_s = min((time.thread_time() - paused_s) / 2, _TURN_S_MAX)
         await asyncio.to_thread(writer.finish)
     except BaseException:
@@ -232,8 +248,8 @@ def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
 
 
 def _release_free_memory() -> None:
-    """Return freed heap memory to the operating system, which glibc does not always do itself."""
-    # malloc_trim exists only in glibc.
+    """Return unused heap memory to the operating system. The glibc allocator often retains it."""
+    # Ignore errors, because only glibc provides malloc_trim.
     with contextlib.suppress(AttributeError, ImportError, OSError, TypeError):
         import ctypes
 

@@ -36,7 +36,10 @@ class ClientCertificates:
             context.verify_mode = ssl.CERT_OPTIONAL
 
     def token_hashes_of(self, verified: bytes) -> list[bytes]:
-        """Return the credential hashes for a DER certificate that TLS has already verified."""
+        """Return the hashes under which a client certificate is looked up in the identity table.
+
+        ``verified`` is a DER-encoded certificate that passed verification in the TLS handshake.
+        """
         certificate = x509.load_der_x509_certificate(verified)
         if any(is_signed_by(certificate, key.public_key()) for key in self._signers):
             return [bytes.fromhex(str(each.value)) for each in certificate.subject]

@@ -28,7 +28,8 @@ class ClusterSecret:
         """Validate the secret and derive its keys.
 
         Raises:
-            Invalid: The secret is truncated or too easy to guess. The message does not include it.
+            Invalid: The secret is truncated or too easy to guess. The error message never contains
+                the secret.
         """
         _validate(text)
         self.text = text
@@ -39,13 +40,15 @@ class ClusterSecret:
         self.clients_key = certificates.clients_key(text.encode())
         """The key that signs client certificates.
 
-        It differs from ``registry_key`` so that a client cannot impersonate a node.
+        A separate key is used for clients, so that a client certificate cannot be used to
+        impersonate a node.
         """
         self.operator_key = certificates.derive(text.encode(), b"waypost operators", SECRET_BYTES)
         self.peer_name = certificates.derive(text.encode(), b"waypost peers", 16).hex()
         """The TLS server name (SNI) that nodes send when they connect to each other.
 
-        The server uses it to queue peer handshakes separately from client handshakes.
+        The accepting node uses this name to queue handshakes from peers separately from handshakes
+        from clients.
         """
 
     @cached_property
@@ -60,7 +63,7 @@ def generate_cluster_secret() -> str:
 
 
 def generate_invite() -> str:
-    """Generate an invite, which one machine can exchange for the cluster secret."""
+    """Generate an invite code, which a joining node can exchange for the cluster secret."""
     return secret_text(INVITE_PREFIX, secrets.token_bytes(SECRET_BYTES))
 
 

@@ -42,7 +42,7 @@ _OPTIONAL: Final = "reopened"
 
 
 class PeerCredentials(NamedTuple):
-    """The credentials that a peer presented over TLS. Both fields are empty if it had none."""
+    """The credentials from a peer's TLS certificate. Both fields are empty if there was none."""
 
     key: bytes = b""
     """The hash of the peer's public key."""
@@ -54,7 +54,7 @@ class NodeKeys:
     """The keys with which a node authenticates itself and verifies its peers."""
 
     def __init__(self, data_dir: str, name: str) -> None:
-        """Load the keys from the data directory. If ``data_dir`` is empty, keep them in memory."""
+        """Load the keys from ``data_dir``. If ``data_dir`` is empty, keys exist only in memory."""
         self._folder = Path(data_dir) / KEYS if data_dir else None
         self._name = name
         self._own: ec.EllipticCurvePrivateKey | None = None
@@ -62,9 +62,11 @@ class NodeKeys:
         self.previous = next(iter(self._read(_PREVIOUS)), None)
         self.staged = {each.fingerprint: each for each in self._read(f"{_STAGED}{'?' * 32}")}
         self.given: ClusterSecret | None = None
-        """The secret from ``--secret-file``, if the cluster has not started to use it yet."""
+        """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
         self.is_optional = self._folder is not None and (self._folder / _OPTIONAL).exists()
-        """True if the cluster accepts nodes without the secret, according to the last known state.
+        """True if the cluster accepts nodes that do not have the secret.
+
+        The setting is stored on disk, so that its last known value is available at startup.
         """
         self.on_change: list[Callable[[], None]] = []
         self.accepts: ssl.SSLContext | None = None
@@ -77,7 +79,7 @@ class NodeKeys:
 
     @property
     def operator_keys(self) -> list[bytes]:
-        """The keys that sign operator tokens. New tokens use the first."""
+        """The keys that are accepted for operator tokens. The first key signs new tokens."""
         if self.present is not None:
             return [self.present.operator_key]
         given = [] if self.given is None else [self.given.operator_key]
@@ -116,7 +118,7 @@ class NodeKeys:
         return self._folder is not None and (self._folder / (_RETIRED + fingerprint)).exists()
 
     def is_outdated(self, transport: asyncio.BaseTransport) -> bool:
-        """Return True if the client connected with the previous fingerprint."""
+        """Return True if the client connected using the previous cluster secret's fingerprint."""
         tls = transport.get_extra_info("ssl_object")
         if tls is None or self.previous is None:
             return False
@@ -130,7 +132,7 @@ class NodeKeys:
             self._changed()
 
     def use(self, secret: ClusterSecret, previous: ClusterSecret | None = None) -> None:
-        """Make a secret the current secret. It is safe to repeat this call after a crash."""
+        """Make ``secret`` the current cluster secret. Repeating this call after a crash is safe."""
         self.previous = previous or self.present
         if self.previous is not None:
             self._write(_RETIRED + self.previous.fingerprint, "")
@@ -147,7 +149,7 @@ class NodeKeys:
             self.use(self.staged[fingerprint])
 
     def retire_previous(self) -> None:
-        """Stop serving clients that still use the previous fingerprint."""
+        """Stop accepting clients that still use the fingerprint of the previous cluster secret."""
         if self.previous is not None:
             self._remove(_PREVIOUS)
             self.previous = None
@@ -177,9 +179,10 @@ class NodeKeys:
     def _changed(self) -> None:
         self._by_server_name = {}
         for secret in filter(None, (*self.trusted, self.previous)):
-            # Load no CA certificates into the context for client connections. Otherwise OpenSSL
-            # would build and verify the server's own chain in every handshake, and would also send
-            # the CA certificate, which the client would have to parse.
+            # The context for client connections gets an empty list of trusted CAs. With a CA
+            # loaded, OpenSSL would build and verify the server's certificate chain in every
+            # handshake. It would also send the CA certificate, which the client would have to
+            # parse.
             for name, trusted in ((secret.peer_name, self.trusted), (secret.fingerprint, [])):
                 context = self._context(ssl.PROTOCOL_TLS_SERVER, secret, trusted)
                 context.verify_mode = ssl.CERT_OPTIONAL
@@ -199,8 +202,8 @@ class NodeKeys:
     def _choose_certificate(self, tls: Any, name: str | None, first: object) -> None:
         """Select the certificate that matches the server name (SNI) in the TLS handshake.
 
-        During a rotation there are several secrets. The server name identifies the secret that the
-        connecting side trusts.
+        While the cluster secret is being rotated, this node has one certificate per secret. The
+        server name shows which of these secrets the client trusts.
         """
         context = self._by_server_name.get(name, first)
         if context is not first:

@@ -1,8 +1,10 @@
-"""Operator tokens, which give admin access to holders of the cluster secret or a node's socket.
+"""Create and verify operator tokens.
 
-They make it possible to recover from a lost admin token. An operator token is a user id followed by
-its HMAC. Every node can verify it with a key derived from the secret, so it is never stored in the
-log or in backups.
+An operator token grants admin access. It is available to any user with the cluster secret or access
+to a node's Unix socket, so it can be used to recover from a lost admin token.
+
+The token consists of a user id and an HMAC of that id. Every node can verify the HMAC with a key
+derived from the secret, so the token never needs to be stored in the log or in backups.
 """
 
 import hmac
@@ -11,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 NO_USER: Final = 0xFFFF_FFFF
-"""The placeholder user id for a token that was created directly from the secret."""
+"""The user id in a token that was created from the cluster secret rather than for an OS user."""
 _FORM: Final = re.compile(r"[0-9a-f]{72}")
 
 

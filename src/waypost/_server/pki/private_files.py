@@ -9,7 +9,7 @@ from typing import IO, Any
 
 
 def create_private(path: Path, content: bytes) -> None:
-    """Create a file durably. If another process has already created it, keep that file."""
+    """Create a file and sync it to disk. If the file already exists, leave it unchanged."""
     temporary = _write_temporary(path, content)
     try:
         os.link(temporary, path)
@@ -21,15 +21,16 @@ def create_private(path: Path, content: bytes) -> None:
 
 
 def replace_private(path: Path, content: bytes) -> None:
-    """Write a file durably, replacing any existing file."""
+    """Atomically write a file and sync it to disk, replacing any existing file."""
     _write_temporary(path, content).replace(path)
     _sync_directory(path.parent)
 
 
 def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
-    """Load a PEM key and certificate chain into a TLS context.
+    """Load a PEM-encoded key and certificate chain into a TLS context.
 
-    Python's ``ssl`` module loads them only from a file, so an in-memory file is used if possible.
+    Python's ``ssl`` module can only load keys from a file. An in-memory file is used where
+    possible, so that the key is not written to disk.
     """
     with _file_in_memory() as file:
         file.write(key + b"\n" + chain)

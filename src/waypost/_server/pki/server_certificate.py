@@ -30,19 +30,26 @@ from waypost.errors import Invalid
 log = logging.getLogger("waypost.server")
 
 LIFETIME_S: Final = 90 * 86_400
-"""The validity of a registry-issued certificate, which is renewed halfway through.
+"""The lifetime of a certificate that the registry issues.
 
-90 days is the customary lifetime for automatically renewed certificates.
+The certificate is renewed after half of this time. A lifetime of 90 days is customary for
+automatically renewed certificates.
 """
 _BACKDATE_S: Final = 86_400
-"""How far a new certificate is backdated, so that clients with slow clocks accept it."""
-_REFRESH_INTERVAL_S: Final = 1.0
-"""The minimum time between checks for a new certificate.
+"""How far into the past the validity period of a new certificate starts.
 
-A check may read the certificate files, so it is not done for every connection.
+Backdating lets clients accept the certificate even if their clocks are behind.
+"""
+_REFRESH_INTERVAL_S: Final = 1.0
+"""The minimum time between checks for a renewed certificate.
+
+A check may read files from disk, which would be too slow to do for every connection.
 """
 WARN_S: Final = 14 * 86_400
-"""How long before expiry the warnings start. Two weeks leave time to obtain a new certificate."""
+"""How long before the certificate expires the node starts to warn about the expiry.
+
+Two weeks gives the operator enough time to obtain a new certificate.
+"""
 _HTTP: Final = "http/1.1"
 
 
@@ -65,7 +72,10 @@ class Source(Protocol):
     """A provider of server certificates."""
 
     def newest(self, shown: Shown | None, now_s: float) -> Shown:
-        """Return the certificate to use from now on, which is ``shown`` if it is still current.
+        """Return the certificate to use for new connections.
+
+        ``shown`` is the certificate in use, if any. It is returned unchanged if no replacement is
+        needed.
 
         Raises:
             Invalid: No usable certificate is available.
@@ -74,10 +84,13 @@ class Source(Protocol):
 
 
 class SignedByRegistry:
-    """Issues certificates with the registry key. Their private keys exist only in memory."""
+    """Issues server certificates that are signed with the registry key.
+
+    The private keys of these certificates are never written to disk.
+    """
 
     def __init__(self, keys: NodeKeys, names: Callable[[], Collection[str]]) -> None:
-        """Create the source. ``names`` returns the node's current host names and addresses."""
+        """Create the issuer. The ``names`` callback returns the node's host names and addresses."""
         self._keys = keys
         self._names = names
 
@@ -203,7 +216,8 @@ class ServerCertificate:
                 self._show(shown)
                 log.info("New TLS connections now use a new certificate.")
             self._last_error = ""
-        # The files may be only partly updated, so keep using the old certificate.
+        # The certificate files may be in the middle of an update, so keep using the old
+        # certificate.
         except Invalid as error:
             if error.message != self._last_error:
                 log.warning("Keeping the current certificate for HTTPS and xDS. %s", error.message)
@@ -212,7 +226,7 @@ class ServerCertificate:
 
 def _context(shown: Shown, protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Older Java 8 releases lack TLS 1.3.
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Allow TLS 1.2 for older Java 8 clients.
     # Disable renegotiation, because clients could use it to bypass the rate limit on TLS
     # handshakes.
     context.options |= ssl.OP_NO_RENEGOTIATION

@@ -37,7 +37,10 @@ from that same address.
 """
 
 ANYWHERE: Final = "*"
-"""The ``registered_from`` value for an identity that may register checks for any address."""
+"""A special ``registered_from`` value that allows health checks to target any address.
+
+The value is used for registrations by identities that may operate all services.
+"""
 _METADATA: Final = frozenset(
     map(
         IPv4Address,
@@ -95,13 +98,16 @@ class AllowedAddresses:
         self._networks = None if networks is None else tuple(map(_network, networks))
         self._own_host = own_host
         self.judge = lru_cache(maxsize=65_536)(self._judge)
-        """Returns the ``Verdict`` for an address. It is cached because every probe calls it."""
+        """A function that returns the ``Verdict`` for an address.
+
+        The results are cached, because the function is called for every health probe.
+        """
 
     def registered_from(self, client: str) -> str:
-        """Return the source host to store with a registration from ``client``.
+        """Return the host to record as the origin of a registration sent by ``client``.
 
-        A loopback address is replaced with this node's host. Otherwise, another node that runs the
-        checks would mistake it for its own loopback address.
+        A loopback address is replaced with this node's host. The health checks may run on another
+        node, where the loopback address would refer to the wrong machine.
         """
         if self._own_host and is_loopback(client):
             return self._own_host
@@ -134,8 +140,8 @@ def _is_never_allowed(address: Address) -> bool:
     if isinstance(address, IPv4Address):
         return False
     last = IPv4Address(int(address) & 0xFFFF_FFFF)
-    # A NAT64 gateway with a custom prefix embeds the IPv4 address in the last 32 bits, so this
-    # address could reach a metadata service.
+    # Block this address, because it could reach a metadata service through NAT64. A NAT64 gateway
+    # with a custom prefix takes the IPv4 destination from the last 32 bits.
     if last in _METADATA:
         return True
     inner = last if any(address in network for network in _ENDS_WITH_IPV4) else address.sixtofour

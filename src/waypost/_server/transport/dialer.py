@@ -20,19 +20,22 @@ from waypost._server.transport.host_names import HostNames
 from waypost.errors import Rejected
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
-"""The maximum number of concurrent connections per address, which protects the target from floods.
+"""The maximum number of concurrent connections to one address.
+
+The limit prevents health checks from being used to flood a target.
 """
 COUNTED_S: Final = 1.0
-"""The minimum time that a connection counts toward ``CONNECTIONS_PER_ADDRESS_MAX``.
+"""The minimum time for which a connection counts toward ``CONNECTIONS_PER_ADDRESS_MAX``.
 
-This also limits the rate of short-lived connections.
+A closed connection keeps counting until this time has passed, which limits the connection rate as
+well.
 """
 
 _T = TypeVar("_T")
 
 
 class NotDialled(Rejected):
-    """The node did not try to connect, so the state of the target is unknown."""
+    """Raised when the node declines to connect to an address, so the target's health is unknown."""
 
     def __init__(self, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
@@ -100,7 +103,10 @@ class Dialer:
         raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
 
     async def _addresses_of(self, registered_from: str) -> set[Address | None]:
-        """Resolve the host that sent a registration. Return an empty set on failure."""
+        """Return the IP addresses of the host that sent a registration.
+
+        Return an empty set if the host name cannot be resolved.
+        """
         found: set[Address | None] = set()
         if registered_from:
             with contextlib.suppress(OSError, UnicodeError):
@@ -135,8 +141,8 @@ class Dialer:
 def _is_of_this_machine(address: str) -> bool:
     """Return True if the address belongs to this machine.
 
-    The kernel selects a local address as the source when connecting to that same address, so it is
-    enough to compare the two.
+    For a local destination, the kernel uses the destination as the source address. The function
+    therefore connects a UDP socket and compares the two addresses.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:

@@ -18,16 +18,26 @@ from typing import Final
 log = logging.getLogger("waypost.server")
 
 RESERVE_SHARE: Final = 8
-"""One eighth of the descriptors is reserved for log files, peers and probes."""
-UNKNOWN: Final = 512
-"""The assumed limit on Windows, which has no ``getrlimit``. It is the C runtime's default."""
-UNLIMITED: Final = 1 << 20
-"""The open-file limit to use if the system sets none.
+"""The divisor that determines how many file descriptors are reserved.
 
-A higher limit can slow down child processes.
+Clients cannot use one eighth of the descriptors, which leaves room for log files, peer connections
+and health probes.
+"""
+UNKNOWN: Final = 512
+"""The open-file limit to assume on Windows, which has no ``getrlimit``.
+
+The value is the default limit of the Windows C runtime.
+"""
+UNLIMITED: Final = 1 << 20
+"""The open-file limit to use if the system does not impose a limit.
+
+The value is capped because a very high limit can slow down child processes.
 """
 WARN_EVERY_S: Final = 10.0
-"""The minimum time between warnings, so that a flood of clients does not also flood the log."""
+"""The minimum time between warnings about rejected clients.
+
+Without this limit, a flood of connections would also flood the log.
+"""
 
 
 def files_max() -> int:
@@ -50,7 +60,7 @@ def raise_files_max() -> None:
     if soft == resource.RLIM_INFINITY:
         return
     wanted = UNLIMITED if hard == resource.RLIM_INFINITY else min(hard, UNLIMITED)
-    # On macOS, raising the soft limit to the reported hard limit can fail.
+    # Ignore errors, because macOS may reject a soft limit as high as the reported hard limit.
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
 

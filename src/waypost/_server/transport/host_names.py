@@ -14,15 +14,21 @@ from threading import Thread
 from typing import Final
 
 CACHE_TTL_S: Final = 5.0
-"""How long successful and failed lookups are cached. It is short so that DNS changes apply soon."""
+"""How long the result of a DNS lookup is cached, whether the lookup succeeded or failed.
+
+The TTL is short so that DNS changes take effect quickly.
+"""
 THREADS_MAX: Final = 16
-"""The maximum number of concurrent lookups, which limits how many threads slow DNS can block."""
+"""The maximum number of concurrent DNS lookups.
+
+Each lookup blocks a thread, so this limits the number of threads when a name server is slow.
+"""
 _NAMES_MAX: Final = 4_096
-"""The cache size at which completed lookups are discarded, which bounds memory use."""
+"""The number of cached names at which the cache is cleared. The limit bounds memory use."""
 
 
 class _LookUp:
-    """The lookup of one name, with its waiting tasks and its result."""
+    """A DNS lookup for one host name, with its result and the tasks that are waiting for it."""
 
     def __init__(self) -> None:
         self.waiting: set[asyncio.Future[None]] = set()

@@ -24,11 +24,14 @@ _USUAL_DATA_DIR: Final = Path("/var/lib/waypost")
 _UNMAPPED_UID: Final = 65_534
 """The uid that the kernel reports for any user from another user namespace."""
 _TIMEOUT_S: Final = 3.0
-"""How long to wait for the local node. It is short, so that a hung node does not block commands."""
+"""How long to wait for the local node to respond on its Unix socket.
+
+The timeout is short so that an unresponsive node does not make CLI commands hang.
+"""
 
 
 def bind_socket(data_dir: str) -> socket.socket:
-    """Bind the socket without listening, replacing any stale socket left by a killed node."""
+    """Bind the Unix socket, but do not listen yet. A stale socket file is replaced."""
     path = Path(data_dir) / SOCKET_FILE
     path.unlink(missing_ok=True)
     with contextlib.ExitStack() as on_failure, _short_name(path) as name:
@@ -41,7 +44,7 @@ def bind_socket(data_dir: str) -> socket.socket:
 
 def operator_at(connection: socket.socket) -> int | None:
     """Return the peer's uid if it is root or the user of this process, and None otherwise."""
-    if sys.platform == "linux":  # Linux returns struct ucred, and BSD returns struct xucred.
+    if sys.platform == "linux":  # The credentials struct differs between Linux and BSD.
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
     else:
         credentials = connection.getsockopt(0, socket.LOCAL_PEERCRED, 76)
@@ -82,8 +85,11 @@ def operator_connection_string(data_dir: Path) -> str:
 
 
 def find_operator_connection_string() -> str:
-    """Return an operator connection string for a local node, or "" if none accepts this user."""
-    # These features are not available on Windows.
+    """Return an operator connection string from a node on this machine.
+
+    Return an empty string if no local node grants access to the current user.
+    """
+    # Windows has neither Unix sockets nor user ids.
     if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
@@ -94,9 +100,10 @@ def find_operator_connection_string() -> str:
 
 
 def _links() -> Path:
-    """Return this user's symlink directory.
+    """Return the directory that holds the current user's symlinks to data directories.
 
-    $TMPDIR and $XDG_RUNTIME_DIR are not used, because they differ between services and shells.
+    The path is fixed, because $TMPDIR and $XDG_RUNTIME_DIR can have different values in a system
+    service and in a shell.
     """
     return Path(f"/tmp/waypost-{os.geteuid()}")
 
@@ -124,7 +131,10 @@ def _network() -> int:
 
 @contextlib.contextmanager
 def _short_name(path: Path) -> Generator[str]:
-    """Yield an alias for a path that fits in the 108-byte socket address limit (see unix(7))."""
+    """Yield a path to the same file that is short enough for a Unix socket address.
+
+    Socket addresses are limited to 108 bytes (see unix(7)).
+    """
     if len(os.fsencode(path)) < 100:
         yield str(path)
         return

@@ -16,7 +16,10 @@ from waypost._protocol.commands import Origin, Outcome
 
 PEER_VERSION: Final = 1
 PEER_BYTES_MAX: Final = 96 << 20
-"""The largest frame between members. It fits the largest log entry plus its envelope."""
+"""The maximum size of a frame sent between cluster members.
+
+The limit leaves room for the largest possible log entry and the message that contains it.
+"""
 
 # Handshake frames
 PEER_HELLO: Final = 64
@@ -48,10 +51,10 @@ A node sends this frame every second while it accepts new clients.
 
 
 class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The handshake message that identifies a node.
+    """The handshake message that identifies a node to a peer.
 
-    The connecting node sends it in a ``PEER_HELLO`` frame, and the accepting node replies with its
-    own in a ``PEER_WELCOME`` frame.
+    The connecting node sends this message in a ``PEER_HELLO`` frame. The accepting node replies
+    with the same message type in a ``PEER_WELCOME`` frame.
     """
 
     version: int
@@ -60,17 +63,23 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nid: int
     name: str
     nonce: int
-    """A random number per process, used to detect two processes with the same node id."""
+    """A random number that each process generates at startup.
+
+    Peers use the number to detect two processes with the same node id.
+    """
     address: str
     """The ``host:port`` at which peers can reach the sender's native port."""
     wants: int = 0
-    """The node id of the intended recipient, used to detect that another node now has its address.
+    """The node id of the intended recipient.
+
+    The receiver uses this field to detect connections meant for a node that previously had the same
+    address.
     """
     key: bytes = b""
     """The SHA-256 hash of the sender's public key.
 
-    The receiver does not trust this value, and replaces it with the hash of the key from the TLS
-    handshake.
+    The receiver ignores the transmitted value and computes the hash from the key in the TLS
+    handshake instead.
     """
 
 
@@ -82,11 +91,14 @@ class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     address: str
     names: list[str]
-    """The node names in the sender's ``--cluster`` option, or empty if it is joining a cluster."""
+    """The node names from the sender's ``--cluster`` option.
+
+    The list is empty if the sender is joining an existing cluster.
+    """
 
 
 class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to ``BootstrapRequest``, which describes the node and its cluster, if any."""
+    """The response to ``BootstrapRequest``. It identifies the responding node and its cluster."""
 
     version: int
     nid: int
@@ -94,19 +106,23 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cluster: str = ""
     """The cluster id, or "" if the node has no cluster yet."""
     epoch: bytes = b""
-    """The node's latest cluster configuration (epoch), encoded.
+    """The node's latest cluster configuration, as an encoded ``Epoch``.
 
-    It may be empty even if ``cluster`` is set.
+    This field may be empty even if ``cluster`` is set.
     """
     released: bool = False
     addresses: dict[int, str] = {}
-    """The node addresses by id, sent separately because a single-node configuration has none."""
+    """The address of each node, by node id.
+
+    The addresses are sent separately because the configuration of a single-node cluster may not
+    include an address.
+    """
 
 
 class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A request to join the cluster with an invite.
+    """A request to join the cluster using an invite code.
 
-    The joining node sends it over TLS, after verifying the cluster's fingerprint.
+    The joining node sends this request over TLS, after verifying the cluster's fingerprint.
     """
 
     invite: str
@@ -120,7 +136,7 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     secret: str
     previous: str = ""
-    """The previous secret while a rotation is in progress."""
+    """The previous cluster secret if a secret rotation is in progress, or else an empty string."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -129,29 +145,37 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
     request_id: int
     parts: list[bytes]
     origins: list[Origin | None]
-    """The client origin of each write in ``parts``, or an empty list if none has an origin."""
+    """The client that sent each write in ``parts``. The list is empty if no write has a client."""
     protocols: list[str] = []
-    """The client protocol of each write in ``parts``, or an empty list if all are internal."""
+    """The API protocol through which each write in ``parts`` arrived.
+
+    The list is empty if the server itself generated all of the writes.
+    """
 
 
 class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Confirms that forwarded writes were committed.
+    """The leader's confirmation that forwarded writes were committed.
 
-    The follower responds to its clients after it has applied ``index`` locally.
+    The follower waits until it has applied the entry at ``index`` before it responds to its
+    clients.
     """
 
     request_id: int
     index: int
     outcomes: list[list[Outcome]]
     revisions: list[int] = []
-    """The revision of each write, included only if at least one write was a duplicate.
+    """The revision of each write.
 
-    If the list is empty, every write has the revision ``index``.
+    The list is only filled in if at least one write was a duplicate of an earlier request. If the
+    list is empty, the revision of every write is ``index``.
     """
 
 
 class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Reports that forwarded writes failed. The code ``timed-out`` means an unknown outcome."""
+    """The leader's error response to forwarded writes.
+
+    The error code ``timed-out`` means that the writes may still be committed.
+    """
 
     request_id: int
     code: str
@@ -183,9 +207,9 @@ class CallFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Starts a snapshot transfer to a peer.
+    """The message that starts a snapshot transfer to a peer.
 
-    It contains the snapshot's log position and the latest cluster configuration (epoch).
+    The message contains the snapshot's log position and the latest cluster configuration (epoch).
     """
 
     stream: int

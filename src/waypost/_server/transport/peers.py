@@ -49,37 +49,54 @@ from waypost.errors import Invalid, ProtocolViolation, WaypostError, with_cause
 log = logging.getLogger("waypost.cluster")
 
 PING_S: Final = 0.25
-"""The ping interval for idle connections. Twelve pings fit into the ``DEAD_S`` timeout."""
+"""The interval between pings on an idle connection.
+
+The interval is much shorter than ``DEAD_S``, so a few delayed pings do not cause a disconnect.
+"""
 WANTS: Final = "wants"
 DEAD_S: Final = 3.0
-"""How long a peer may send nothing before both connections to it are reset.
+"""How long a peer may be silent before its incoming and outgoing connections are reset.
 
-The timeout is long enough to tolerate short pauses.
+The timeout is long enough to tolerate short process or network pauses.
 """
 UNSENT_BYTES_MAX: Final = 8 << 20
-"""The send buffer limit per peer. It bounds the memory that a slow or dead peer can consume."""
-SMALL_BYTES: Final = 4 << 10
-"""The size up to which a message may be queued even if ``UNSENT_BYTES_MAX`` is exceeded.
+"""The maximum size of the send buffer for each peer.
 
-Such messages have twice the buffer limit, so that large messages cannot block heartbeats.
+The limit bounds the memory used for messages to a slow or unresponsive peer.
+"""
+SMALL_BYTES: Final = 4 << 10
+"""The maximum size of a message that counts as small.
+
+Small messages are still accepted until the send buffer reaches twice ``UNSENT_BYTES_MAX``. A
+backlog of large messages therefore does not cause heartbeats to be dropped.
 """
 UNFINISHED_BYTES_MAX: Final = 32 << 20
-"""The limit on the total size of partially received frames from all peers.
+"""The maximum total size of the partially received frames from all peers.
 
-A legitimate peer may send data before this node knows that it is a member. The limit is twice the
-amount that such a peer needs.
+Above this limit, peers that are not known members are disconnected. A new member may send data
+before this node learns about the membership change, so the limit is twice as high as such a member
+needs.
 """
 CONNECT_S: Final = 1.0
-"""The timeout for connecting and the handshake, which need only a few round trips."""
+"""The timeout for connecting to a peer, including the handshake.
+
+The handshake takes only a few round trips, so a short timeout is enough.
+"""
 BACKOFF_MIN_S: Final = 0.02
-"""The first reconnect delay. It is short so that a brief interruption does not cause an election.
+"""The initial delay before reconnecting to a peer.
+
+The delay is short so that a brief network interruption does not trigger an election.
 """
 BACKOFF_MAX_S: Final = 0.5
-"""The longest reconnect delay. It bounds how long a recovered peer stays disconnected."""
-STABLE_S: Final = 1.0
-"""The minimum lifetime of a connection that is reopened immediately after it closes.
+"""The maximum delay between attempts to reconnect to a peer.
 
-Shorter-lived connections are reopened with backoff, to avoid a busy loop.
+The cap ensures that a peer is reconnected soon after it recovers.
+"""
+STABLE_S: Final = 1.0
+"""How long a connection must stay open to count as stable.
+
+If a stable connection closes, it is reopened immediately. Other connections are reopened with
+backoff, to avoid a busy loop.
 """
 REPLACE_S: Final = 1.0
 """How long an old connection stays open after the cluster secret changes.
@@ -104,15 +121,18 @@ class PeerListener(Protocol):
         ...
 
     def peer_left(self, src: int) -> None:
-        """Handle the loss of a peer's incoming connection, which may mean that the peer is down."""
+        """Handle the loss of the incoming connection from a peer. The peer may be down."""
         ...
 
     def peer_gone(self, src: int) -> None:
-        """Handle a refused connection, which means that the peer's process is no longer running."""
+        """Handle a peer that refuses connections, which indicates that its process has exited."""
         ...
 
     def peer_out_of_reach(self, src: int) -> None:
-        """Handle the loss of the outgoing connection. Recently sent frames may have been lost."""
+        """Handle the loss of the outgoing connection to a peer.
+
+        Recently sent frames may not have been delivered.
+        """
         ...
 
 
@@ -131,9 +151,10 @@ class Peers:
         self.me = me
         self.keys = keys or NodeKeys("", "")
         self.takes_plain = False
-        """Whether peers without the cluster secret are accepted."""
+        """True if this node accepts plaintext peers, which do not have the cluster secret."""
         self.removal = ""
-        """The error message if a peer reported that this node was removed, and "" otherwise."""
+        """The error with which a peer reported this node's removal from the cluster, or "" if none.
+        """
         self._successors: dict[int, PeerLink] = {}
         self._replaced: set[_Inbound] = set()
         self._listener = listener
@@ -195,7 +216,10 @@ class Peers:
                 self._loop.call_later(REPLACE_S, self._replace_link, self._successors[nid])
 
     def is_verified(self, nid: int) -> bool:
-        """Return True if a peer is connected, is trusted and uses the current secret, if any."""
+        """Return True if the peer is connected and trusted, and uses the current cluster secret.
+
+        In a cluster without a secret, the peer must not use a secret either.
+        """
         inbound = self._inbound.get(nid)
         if inbound is None or inbound.credentials.fingerprint != self.keys.fingerprint:
             return False
@@ -270,9 +294,9 @@ class Peers:
         """Accept or reject a connection whose first frame is ``PEER_HELLO``."""
         try:
             credentials = peer_credentials(transport)
-            # If the peer uses the new cluster secret, the rotation must have been committed, so
-            # switch to that secret too. This node cannot wait for the log entry, because the other
-            # nodes may already reject its old secret.
+            # If the peer already uses the new cluster secret, the rotation has been committed, so
+            # switch to the new secret now. Waiting for the rotation's log entry could take forever,
+            # because the other nodes may already reject connections that use the old secret.
             self.keys.use_staged(credentials.fingerprint)
             self.require_secret(credentials)
             hello = msgspec.structs.replace(
@@ -371,7 +395,11 @@ class Peers:
         self._listener.on_peer_frames(inbound.hello.nid, frames)
 
     def keeps_unfinished(self, more: int) -> None:
-        """Add to the count of bytes in incomplete frames, and enforce ``UNFINISHED_BYTES_MAX``."""
+        """Add ``more`` to the total size of the partially received frames.
+
+        If the total exceeds ``UNFINISHED_BYTES_MAX``, disconnect the unknown peer with the most
+        buffered data.
+        """
         self._unfinished_bytes += more
         if self._unfinished_bytes > UNFINISHED_BYTES_MAX:
             unexpected = [each for nid, each in self._inbound.items() if nid not in self._wanted]
@@ -458,8 +486,8 @@ class PeerLink(asyncio.Protocol):
 
     async def _keep_connected(self) -> None:
         backoff = BACKOFF_MIN_S
-        # True from the time the connection breaks until a refused reconnect confirms that the
-        # peer's process has exited.
+        # This flag is set when an established connection breaks. If a later connection attempt is
+        # refused, the peer's process is assumed to have exited.
         may_have_ended = False
         while True:
             self._connect_now.clear()
@@ -478,8 +506,8 @@ class PeerLink(asyncio.Protocol):
                 self._peers.link_down(self)
                 if self._loop.time() - connected_at > STABLE_S:
                     self._drop()
-                    # Reconnect without delay. If the peer has exited, the attempt is refused, which
-                    # detects the failure quickly.
+                    # Reconnect immediately. If the peer's process has exited, the connection is
+                    # refused, so this node detects the failure quickly.
                     continue
             self._drop()
             with contextlib.suppress(TimeoutError):
@@ -520,11 +548,14 @@ class PeerLink(asyncio.Protocol):
             log.info("Cannot reach peer %08x at %s: %s", self.nid, self.address, why)
 
     def connect_now(self) -> None:
-        """Skip the current backoff, because the peer is known to be up."""
+        """Reconnect without waiting for the backoff delay. Call this when the peer is up again."""
         self._connect_now.set()
 
     def send(self, kind: int, body: bytes) -> bool:
-        """Queue a frame. Drop it and return False if disconnected or if the buffer is full."""
+        """Queue a frame for sending.
+
+        If the connection is down or the send buffer is full, drop the frame and return False.
+        """
         transport = self._transport
         if transport is None or not self.is_up:
             return False

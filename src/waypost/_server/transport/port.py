@@ -20,12 +20,16 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, Rank, TlsListener
 
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
-"""The maximum amount of data buffered for a connection that has no handler yet.
+"""The maximum amount of data to buffer for a connection that has no handler yet.
 
-A client only needs to send its handshake before it receives a response.
+A well-behaved client sends only its handshake and then waits for a response, so the limit equals
+the maximum handshake size.
 """
 _UNSENT_BYTES_MAX: Final = 128 << 10
-"""The limit on unsent data in the kernel. It is low so that slow readers are detected early."""
+"""The maximum amount of unsent data that the kernel buffers per connection.
+
+The limit is low so that the node quickly notices a client that reads too slowly.
+"""
 
 
 class NativePort:
@@ -147,9 +151,9 @@ class _WaitingConnection(asyncio.Protocol):
 def _limit_unsent_bytes(listener: socket.socket) -> None:
     """Limit how much unsent data the kernel buffers (``TCP_NOTSENT_LOWAT``, see tcp(7)).
 
-    By default, the kernel buffers megabytes and reports free space only after a third has been
-    sent. A node could then take minutes to notice that a client has stopped reading, and a slow
-    client would receive outdated changes.
+    By default, the kernel buffers several megabytes, and only reports the socket as writable once a
+    third of the buffer is free. A node could then take minutes to notice that a client has stopped
+    reading, and a slow client would receive outdated changes.
     """
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES_MAX)

@@ -6,7 +6,7 @@ from typing import Final
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 _CHUNK_BYTES: Final = 64 << 10
-"""The maximum size of one read. It matches the default buffer limit of asyncio streams."""
+"""The maximum number of bytes per read. The value matches asyncio's default stream limit."""
 
 
 async def relay(one: Stream, other: Stream) -> None:

@@ -23,21 +23,36 @@ from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
 log = logging.getLogger("waypost.server")
 
 BACKLOG: Final = 4096
-"""The listen backlog. It matches Linux's default maximum, to absorb bursts of reconnects."""
-_HANDSHAKES_AT_ONCE: Final = 4
-"""The number of handshakes started between pauses.
+"""The size of the listen backlog.
 
-They are batched because a pause takes two event loop iterations, which on a busy node is longer
-than a handshake.
+A large backlog absorbs bursts of reconnecting clients. The value is the default maximum on Linux.
+"""
+_HANDSHAKES_AT_ONCE: Final = 4
+"""The number of TLS handshakes to start before pausing to serve existing clients.
+
+A pause lasts at least two event loop iterations, which can take longer than a handshake on a busy
+node. Pausing after every handshake would therefore be too slow.
 """
 _PAUSE_S: Final = 0.001
-"""The delay before a batch's CPU time is measured, which lets its handshakes run first."""
+"""How long to wait after starting a batch of handshakes before measuring their CPU time.
+
+The delay gives the handshakes time to run.
+"""
 _PAUSE_PER_SPENT: Final = 2
-"""The ratio of pause time to handshake time. It limits handshakes to a third of the CPU time."""
+"""The length of the pause after a batch of handshakes, as a multiple of the batch's CPU time.
+
+A factor of 2 limits handshakes to a third of the available CPU time.
+"""
 BEGIN_S: Final = 5.0
-"""The timeout for a TLS handshake, so that idle clients cannot fill the connection queue."""
+"""The timeout for a TLS handshake.
+
+Without a timeout, idle clients could fill up the queue of pending connections.
+"""
 _ACCEPTS_AT_ONCE: Final = 16
-"""The maximum number of accepts per event loop iteration, so that a flood cannot block the loop."""
+"""The maximum number of connections to accept per event loop iteration.
+
+The limit prevents a flood of new connections from blocking the event loop.
+"""
 _ACCEPT_AGAIN_S: Final = 0.1
 """The delay before retrying a failed ``accept`` call.
 
@@ -49,7 +64,7 @@ _RECORD_HEAD_BYTES: Final = 5
 """The size of a TLS record header (RFC 8446, section 5.1)."""
 
 Rank = Literal["node", "client", "unauthenticated"]
-"""The type of client, as claimed in its TLS ClientHello.
+"""The type of client, as claimed in the TLS ClientHello message.
 
 The claim is not verified, so it is only used to select a queue for the handshake.
 """
@@ -76,9 +91,10 @@ class HandshakeQueue:
         """An ``SSLObject`` subclass that adds the CPU time of its handshakes to ``spent_s``."""
 
     async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
-        """Wait until a connection may start its handshake.
+        """Wait for this connection's turn to start its TLS handshake.
 
-        The wait is canceled if ``has_left`` reports that the client has disconnected by then.
+        If ``has_left`` returns True when the turn comes, the client has disconnected and the wait
+        is canceled.
         """
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = self._lanes.setdefault(lane, deque())
@@ -88,8 +104,8 @@ class HandshakeQueue:
         try:
             await turn
         finally:
-            # Remove finished waiters. The oldest ones time out first, so they are at the front of
-            # the queue.
+            # Remove the waiters that have finished or timed out. Only the front of the queue needs
+            # to be checked, because the oldest waiters time out first.
             while waiting and waiting[0][0].done():
                 waiting.popleft()
 
@@ -130,7 +146,7 @@ class TlsListener:
         rank: Callable[[bytes], Rank] = lambda _: "unauthenticated",
         takes_plain: bool = False,
     ) -> None:
-        """Start accepting connections. If ``takes_plain`` is set, plaintext is accepted too."""
+        """Start accepting connections. If ``takes_plain`` is True, also accept plaintext."""
         self.address: tuple[str, int] = listener.getsockname()[:2]
         self._listener = listener
         self._queue = queue
@@ -206,7 +222,7 @@ class TlsListener:
                     queue = self._queue_of_nodes if rank == "node" else self._queue
                     await queue.wait((network, rank), lambda: _has_left(client))
                     context = self._context()
-                    assert context is not None, "A node never loses its secret once it has one."
+                    assert context is not None, "A TLS listener must always have a TLS context."
                     context.sslobject_class = queue.timed_tls
                 elif not self._takes_plain:
                     return

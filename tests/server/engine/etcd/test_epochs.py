@@ -103,6 +103,6 @@ async def test_of_an_epoch_that_is_over_only_its_tombstones_stay(settings: EtcdS
     prefix = log.keys.prefix.encode()
     left = await client.range(rpc.range_request(prefix + b"/", prefix + b"0", keys_only=True))
     assert [kv.key for kv in left.kvs] == [log.keys.init, log.keys.seal]
-    with pytest.raises(Unavailable, match="continues in a new epoch"):
+    with pytest.raises(Unavailable, match="has switched from the etcd log"):
         await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "late", lambda: STATE)
     client.close()

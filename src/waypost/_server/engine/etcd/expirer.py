@@ -22,13 +22,23 @@ from waypost.errors import WaypostError
 log = logging.getLogger("waypost.consensus.etcd")
 
 _INTERVAL_S: Final = 1.0
-"""Interval between housekeeping passes. It is short compared with a node's lease (``LEASE_S``)."""
+"""The interval between checks for failed nodes and due snapshots.
+
+The interval is much shorter than a node's lease (``LEASE_S``), so it adds little delay to failure
+detection.
+"""
 _EXPIRES_PER_BATCH: Final = 256
-"""Maximum expirations per log entry, which keeps the entry far below etcd's request size limit."""
+"""The maximum number of session expirations per log entry.
+
+This keeps each entry far below etcd's request size limit.
+"""
 
 
 class Expirer:
-    """Expires sessions and writes snapshots while this node holds the expirer key in etcd."""
+    """Expires the sessions of failed nodes, and writes snapshots to etcd.
+
+    Only the node that holds the ``expirer`` key in etcd performs this work.
+    """
 
     def __init__(
         self,
@@ -91,7 +101,7 @@ class Expirer:
         ordered = self._log
         index, at = ordered.index, ordered.position
         if index != self._engine.applied or ordered.is_sealed:
-            return  # A snapshot is being loaded, or the epoch has ended.
+            return  # Skip the snapshot while the state is loading or after the epoch has ended.
         ordered.entries_since_snapshot = ordered.bytes_since_snapshot = 0
         chain = self._core.chain
         _, chunks = self._node.dump()

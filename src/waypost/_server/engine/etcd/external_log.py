@@ -70,16 +70,22 @@ Creating the log uploads the whole registry state, so the members take turns to 
 uploads.
 """
 _POLL_S: Final = 0.01
-"""Polling interval during an epoch change. It is short because writes wait for the change."""
+"""The polling interval during an epoch change.
+
+Writes are blocked until the change completes, so the interval is short.
+"""
 _RETRY_S: Final = 0.5
-"""Delay between attempts to join an epoch, which avoids flooding an overloaded etcd."""
+"""The delay between attempts to join an epoch.
+
+Retrying immediately would add load to an etcd cluster that may already be overloaded.
+"""
 
 
 class Participant(msgspec.Struct, frozen=True):
     """The local node's identity in an etcd epoch."""
 
     nid: Nid
-    """The node's member id. A diskless node uses the id of any member of the epoch."""
+    """The node's member id. A node without a disk is not a member, so it borrows a member's id."""
     node: Node
     cluster: str
     address: str
@@ -103,7 +109,7 @@ class EtcdEpoch:
         )
         self.expirer: Expirer
         self.is_over = False
-        """True once the node has left the epoch, after which log events are ignored."""
+        """True once the node has left the epoch. Events from etcd are then ignored."""
         self._me = me
         self._core = core
         self._root = root
@@ -176,7 +182,7 @@ class EtcdEpoch:
     # Joining the epoch
 
     async def enter(self, engine: MemberEngine) -> None:
-        """Open or create the log, and wait until this node has applied all of its entries."""
+        """Open or create the log in etcd, and wait until this node has applied all entries."""
         self._engine, core = engine, self._core
         self.expirer = Expirer(self._me.node, engine, core, self.log, self.node_leases)
         await self._until_applied()
@@ -233,7 +239,10 @@ class EtcdEpoch:
                 )
             return
         if kind == KIND_SEAL and not self._me.has_disk:
-            raise Unavailable("The log is sealed and continues in a new epoch. Restart this node.")
+            raise Unavailable(
+                "The cluster has switched to a new log, which this node cannot follow while "
+                "it is running. Restart this node."
+            )
         core.entry(self._engine.now(), index, kind, payload, request_id)
         self._engine.external_log_changed()
 
@@ -291,7 +300,7 @@ class EtcdLogs:
         settings.
         """
         self.present: EtcdEpoch | None = None
-        """The connection to the current epoch, or None if that epoch does not use etcd."""
+        """The etcd connection for the current epoch, or None if the epoch does not use etcd."""
         self._me = me
         self._access = access
         self._settings = settings
@@ -318,7 +327,7 @@ class EtcdLogs:
             self.present.start(engine)
 
     def moved(self, status: MemberStatus) -> None:
-        """Disconnect from the current epoch's log if ``status`` shows that a later epoch exists."""
+        """Disconnect from the etcd log if ``status`` shows that a newer epoch has replaced it."""
         if self.present is not None and status.epoch.number > self.present.epoch.number:
             self._leave()
 
@@ -328,12 +337,12 @@ class EtcdLogs:
             await require_private(self._where(settings), "pass --anyway")
 
     async def preflight(self, settings: dict[str, str]) -> str:
-        """Check that this node can use etcd with its own credentials, and return the cluster id.
+        """Check that this node's credentials allow it to use etcd. Return the etcd cluster id.
 
         Raises:
             Invalid: At least one check failed. The message lists all problems.
         """
-        await asyncio.to_thread(load_grpc)  # The import would block the event loop.
+        await asyncio.to_thread(load_grpc)  # Importing gRPC would block the event loop.
         if self._me.node.catalog.identities.is_enforced:
             await self.require_private(settings)
         where = self._where(settings)
@@ -348,7 +357,7 @@ class EtcdLogs:
             raise Invalid(
                 f"Node {self._me.node.name} cannot use etcd. " + " ".join(findings), field="etcd"
             )
-        # Keep the connection open so that the epoch starts faster.
+        # Keep the connection open, so that the new epoch can reuse it and start faster.
         self._ready = where, client
         return f"{client.cluster_id:x}"
 
@@ -372,7 +381,10 @@ class EtcdLogs:
         return msgspec.structs.replace(self._access, endpoints=endpoints, prefix=prefix)
 
     def _client(self, settings: EtcdSettings) -> EtcdClient:
-        """Return an etcd client, reusing the one from the preflight check if its settings match."""
+        """Return an etcd client for ``settings``.
+
+        The client from the preflight check is reused if it has the same settings.
+        """
         ready, self._ready = self._ready, None
         if ready is not None and ready[0] == settings:
             return ready[1]
@@ -389,7 +401,11 @@ class EtcdLogs:
             task.add_done_callback(self._finishing.discard)
 
     async def _finish(self, over: EtcdEpoch) -> None:
-        """Leave an epoch, and delete its data if this node is the next epoch's first leader."""
+        """Disconnect from an epoch that has ended.
+
+        If this node is the first leader of the next epoch, also delete the old epoch's data from
+        etcd.
+        """
         engine, number = self._engine, over.epoch.number
         assert engine is not None
 

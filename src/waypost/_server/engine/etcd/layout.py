@@ -42,9 +42,10 @@ CHUNK_BYTES: Final = 1_000_000
 Each chunk must fit within etcd's default request limit of 1.5 MiB.
 """
 BATCH_BYTES_MAX: Final = 1_400_000
-"""The maximum payload size of an entry.
+"""The maximum payload size of a log entry.
 
-It leaves room for the rest of the transaction within etcd's default request limit of 1.5 MiB.
+The limit leaves room for the rest of the transaction within etcd's default request limit of 1.5
+MiB.
 """
 FORMAT: Final = 1
 _T = TypeVar("_T")
@@ -89,7 +90,10 @@ class Keys:
 
 
 def ballot_in(epoch: Epoch) -> Ballot:
-    """Return the ballot shared by all entries of an etcd epoch, which has no elections."""
+    """Return the ballot for entries that are stored in etcd.
+
+    An etcd epoch has no elections, so all its entries have the same ballot.
+    """
     return Ballot(epoch.number, 1, 0)
 
 
@@ -122,7 +126,7 @@ class Current(msgspec.Struct, frozen=True):
 
 
 class Init(msgspec.Struct, frozen=True):
-    """The value of the ``init`` key, which describes the state from which an epoch's log starts."""
+    """The value of the ``init`` key, which describes an epoch's initial registry state."""
 
     format: int
     s: int
@@ -130,13 +134,13 @@ class Init(msgspec.Struct, frozen=True):
     digest: str
     """The SHA-256 digest of the initial state, which includes all entries up to index ``s``."""
     ulid: str
-    """The ULID of the upload that contains the state chunks."""
+    """The unique id of the upload. The keys of the state chunks contain this id."""
     chunks: int
     cluster_id: str
-    """The id of the etcd cluster, used to detect that etcd was restored or replaced."""
+    """The id of the etcd cluster. A different id shows that etcd was restored or replaced."""
     uploader: str
     chain: int = 0
-    """The header checksum of entry ``s``. The epoch's first entry stores it as ``prev``."""
+    """The header checksum of the entry at index ``s``, which precedes the epoch's first entry."""
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):
@@ -199,7 +203,10 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
 
 
 def at(keys: Keys, kv: KeyValue, version: int) -> LogEntry:
-    """Decode a log entry from its key-value pair and the corresponding version of the head."""
+    """Decode a log entry from an etcd key-value pair.
+
+    ``version`` is the version that the head key had after the entry was appended.
+    """
     if not kv.value:
         raise CorruptData(
             f"The etcd key {kv.key.decode()} is empty. Another program must have written it."

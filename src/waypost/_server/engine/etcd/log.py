@@ -28,22 +28,26 @@ from waypost.errors import CorruptData, TimedOut, Unavailable, WaypostError
 log = logging.getLogger("waypost.consensus.etcd")
 
 FRESH_S: Final = 1.0
-"""How often an idle node confirms that it is up to date.
+"""How often an idle node checks with etcd that it is up to date.
 
-This limits the reported age of its data, at the cost of one small read.
+Each check costs one small read. Without the checks, the data on an idle node would appear
+increasingly stale.
 """
 _RETRY_S: Final = 0.1
-"""The delay before a failed watch is reopened.
+"""The delay before a failed etcd watch is reopened.
 
-It is short because the node receives no new entries in the meantime.
+The node receives no new entries without the watch, so the delay is short.
 """
 _LEAVE_S: Final = 2.0
-"""How long shutdown waits for writes in flight, so that an unreachable etcd cannot block it."""
-RESPONSE_TIMEOUT_S: Final = 15.0
-"""The maximum time that an append may wait for its result, including time in the queue.
+"""How long to wait for pending writes during shutdown.
 
-Without this limit, an append would wait during an outage until every append ahead of it had timed
-out.
+The timeout prevents an unreachable etcd from blocking the shutdown.
+"""
+RESPONSE_TIMEOUT_S: Final = 15.0
+"""The maximum time to wait for the result of an append, including the time spent in the queue.
+
+Appends are sent one at a time. During an outage, the timeouts of all queued appends would otherwise
+add up.
 """
 _NO_REQUEST: Final = (0, 0.0)
 
@@ -52,13 +56,17 @@ class EntryReceiver(Protocol):
     """The callbacks through which ``EtcdLog`` delivers entries and request results."""
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
-        """Handle the entry at ``index``. ``request_id`` is 0 unless this node appended it."""
+        """Handle the committed entry at ``index``.
+
+        ``request_id`` identifies the request if this node appended the entry, and is 0 otherwise.
+        """
         ...
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
-        """Replace the state with a snapshot, because the missing entries are no longer available.
+        """Replace the state with a snapshot.
 
-        ``index`` and ``chain`` are the index and header checksum of the last entry in the snapshot.
+        This is called when the entries that this node needs have been deleted from etcd. ``index``
+        and ``chain`` are the index and header checksum of the last entry in the snapshot.
         """
         ...
 
@@ -70,15 +78,15 @@ class EntryReceiver(Protocol):
         ...
 
     def caught_up(self, request_id: int) -> None:
-        """Complete a linearizable read, now that all earlier entries have been delivered."""
+        """Complete a linearizable read. All earlier entries have been delivered."""
         ...
 
     def settled(self) -> None:
-        """Handle the end of a write, after which the next batch can be appended."""
+        """Handle the completion of a write. The next batch can now be appended."""
         ...
 
     def ended(self, error: WaypostError) -> None:
-        """Handle a fatal error. Requests that are still pending will get no result."""
+        """Handle a fatal error. No further callbacks are made for pending requests."""
         ...
 
 
@@ -96,7 +104,7 @@ class EtcdLog:
         self.client = client
         self.keys = keys
         self.base = 0
-        """The index of the last entry before this epoch's log."""
+        """The index of the entry that precedes the first entry of this epoch."""
         self.position = Position(1, 0)
         """The position up to which entries have been delivered."""
         self.snapshot: SnapshotHead | None = None
@@ -104,7 +112,7 @@ class EtcdLog:
         self.entries_since_snapshot = 0
         self.is_sealed = False
         self.fresh_ns = 0
-        """The time as of which this node is known to have received all committed entries."""
+        """The latest time at which this node was known to have all committed entries."""
         self._clock = clock
         self._follower = follower
         self.writer = Writer(client, keys, node, self)
@@ -118,7 +126,11 @@ class EtcdLog:
     # Lifecycle
 
     async def start(self, found: Found) -> None:
-        """Deliver the entries in ``found``, claim this node's name in etcd, and watch the log."""
+        """Start following the log in etcd.
+
+        This delivers the entries that were already read into ``found``, claims this node's name in
+        etcd, and starts watching for new entries.
+        """
         self.base = found.init.s
         # Reset the position, in case an earlier call failed partway.
         self.position = Position(1, 0)
@@ -149,8 +161,8 @@ class EtcdLog:
                 await self.writer.give_back()
             except WaypostError as error:
                 log.info(
-                    "Could not release this node's name in etcd. It remains claimed until "
-                    "the next start: %s",
+                    "Could not release this node's name in etcd. The name remains claimed until "
+                    "the node restarts: %s",
                     error,
                 )
 
@@ -168,7 +180,7 @@ class EtcdLog:
 
     @property
     def is_busy(self) -> bool:
-        """True while an append is in flight. New commands should then be collected into a batch."""
+        """True while an append is in flight. The caller should batch new commands meanwhile."""
         return self.writer.is_busy
 
     @property
@@ -179,7 +191,7 @@ class EtcdLog:
 
     @property
     def transactions(self) -> tuple[int, float]:
-        """The number of entries written and the total time that this took, in seconds."""
+        """The number of entries written and the total duration of those writes in seconds."""
         return self.writer.transactions, self.writer.seconds
 
     def append(
@@ -190,17 +202,15 @@ class EtcdLog:
         kind: int = KIND_BATCH,
         guard: tuple[bytes, int] | None = None,
     ) -> None:
-        """Propose an entry.
+        """Propose a log entry.
 
-        ``guard`` is a key and a revision. If it is set, the entry is only appended while the key
-        still has that creation revision.
+        ``guard`` is an optional (key, revision) pair. If it is given, the entry is appended only if
+        that etcd key exists and was created at that revision.
         """
         if self._failure is not None:
             self._follower.refused(request_id, self._failure)
         elif self.is_sealed:
-            error = Unavailable(
-                "The log is sealed and continues in a new epoch. Retry in a moment."
-            )
+            error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
             self._follower.refused(request_id, error)
         else:
             item = new_item(request_id, kind, payload, guard)
@@ -241,7 +251,8 @@ class EtcdLog:
                         return
             except Compacted:
                 log.warning(
-                    "The watch fell behind etcd's compaction. Reading the missed entries directly."
+                    "The etcd watch missed some entries, because etcd compacted its history. "
+                    "Reading these entries directly."
                 )
                 await self._read_missed()
             except Unavailable as error:
@@ -308,8 +319,8 @@ class EtcdLog:
     async def _confirm(self) -> None:
         """Confirm linearizable reads by fetching the log's latest position from etcd.
 
-        One request serves all waiting reads. A request is also sent every ``FRESH_S`` seconds while
-        no read is waiting, to track how up to date this node is.
+        A single etcd request confirms all waiting reads. If no reads are waiting, a request is
+        still sent every ``FRESH_S`` seconds to check that this node is up to date.
         """
         while True:
             try:
@@ -321,7 +332,7 @@ class EtcdLog:
             self._fail_late_requests()
             request_ids, self._barriers = self._barriers, []
             requested_at, requested_ns = asyncio.get_running_loop().time(), self._clock()
-            known = self.position.version  # The watch may advance during the read.
+            known = self.position.version  # Saved now, because the position may advance meanwhile.
             try:
                 response = await self.client.snapshot_of(
                     [
@@ -342,9 +353,7 @@ class EtcdLog:
             head, owner, seal = (each.one for each in response.ranges)
             if seal.create_revision and not head.create_revision:
                 # The other nodes have moved to the next epoch and deleted this log.
-                over = Unavailable(
-                    "The log has ended and continues in a new epoch. Retry in a moment."
-                )
+                over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
                 for request_id in request_ids:
                     self._follower.refused(request_id, over)
                 continue
@@ -389,7 +398,7 @@ class EtcdLog:
             self._follower.refused(request_id, error)
 
     def _fail_late_requests(self) -> None:
-        """Fail the appends that the watch has not delivered within ``RESPONSE_TIMEOUT_S``."""
+        """Fail the appends whose entries have not arrived within ``RESPONSE_TIMEOUT_S``."""
         now = time.monotonic()
         while self._request_ids:
             ulid, (request_id, until) = next(iter(self._request_ids.items()))

@@ -18,17 +18,20 @@ from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
 _PAGE: Final = 32
-"""The number of keys per range request. It limits a response to about 45 MB of entries."""
+"""The maximum number of log entries to read per etcd request.
+
+Even if all entries have the maximum size, a response is then at most about 45 MB.
+"""
 _ATTEMPTS: Final = 20
 """The maximum number of attempts to read the log.
 
-An attempt is repeated only if etcd compacts its history during the read, so this limit is reached
-only if etcd compacts almost continuously.
+A read is retried only if etcd compacts its history during the read. Reaching this limit therefore
+means that etcd is compacting almost continuously.
 """
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
-    """A log position, given as the version of the head key and the last etcd revision read."""
+    """A position in the etcd log, consisting of the head key's version and an etcd revision."""
 
     version: int
     revision: int
@@ -39,14 +42,19 @@ class Found(msgspec.Struct, frozen=True):
 
     init: Init
     snapshot: SnapshotHead | None
-    """The snapshot that precedes ``entries``, or None if they continue from the reader's position
-    or from the start of the log.
+    """The metadata of the snapshot that precedes ``entries``, if any.
+
+    If this is None, the entries start at the reader's previous position or at the beginning of the
+    log.
     """
     chunks: list[bytes]
-    """The encoded registry state to restore before applying ``entries``, or empty if not needed."""
+    """The encoded registry state to restore before ``entries`` are applied.
+
+    The list is empty if no state needs to be restored.
+    """
     entries: list[LogEntry]
     position: Position
-    """The reader's position after it has applied this result."""
+    """The log position after the last entry in this result."""
 
 
 async def read(
@@ -68,7 +76,7 @@ async def read(
         try:
             return await _read(client, keys, after, held)
         except Compacted:
-            await asyncio.sleep(0.05)  # The revision was compacted mid-read, so start over.
+            await asyncio.sleep(0.05)  # Start over, because etcd compacted the revision being read.
     raise TimedOut(
         "The etcd history is compacted faster than the log can be read. Compact etcd less often."
     )
@@ -111,7 +119,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     init = decoded(init_kv.value, Init, keys.init)
     if seal.create_revision and not head.create_revision:
         raise Unavailable(
-            f"The etcd log under {keys.prefix} has ended and continues in a new epoch. Try "
+            f"The cluster has switched from the etcd log under {keys.prefix} to a new log. Try "
             "another node."
         )
     seen = max(held, after.version if after else 1)
@@ -153,7 +161,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
 async def _entries(
     client: EtcdClient, keys: Keys, start: Position, version: int, revision: int
 ) -> list[LogEntry]:
-    """Read the entries after ``start``, and number them in revision order."""
+    """Read the entries after position ``start``, and return them in log order."""
     found: list[rpc.KeyValue] = []
     key = keys.log
     while version > start.version:

@@ -41,7 +41,7 @@ _ENGINE: Final = "etcd"
 
 
 class State(msgspec.Struct, frozen=True):
-    """The location, chunk count, digest and size of a state that was uploaded to etcd."""
+    """The metadata of a registry state that has been uploaded to etcd in chunks."""
 
     ulid: str
     chunks: int
@@ -52,9 +52,10 @@ class State(msgspec.Struct, frozen=True):
 async def find_epoch(
     client: EtcdClient, root: str, node: str, *, accept_restored: bool = False
 ) -> tuple[str, Epoch]:
-    """Return the cluster id and the newest epoch under ``root``, creating a registry if needed.
+    """Return the cluster id and newest epoch of the registry under the etcd prefix ``root``.
 
-    If ``accept_restored`` is set, an etcd that was restored from a backup is accepted as it is.
+    If there is no registry under ``root``, create one. If ``accept_restored`` is True, accept the
+    data even if etcd was restored from a backup.
     """
     key = current_key(root)
     for _ in range(_ATTEMPTS):
@@ -77,7 +78,7 @@ async def find_epoch(
         try:
             await client.txn([rpc.created_at(key, 0)], [rpc.put(key, _current(cluster, epoch))])
         except TimedOut:
-            continue  # The next read shows whether the write succeeded.
+            continue  # Read the key again to check whether the write succeeded.
     raise TimedOut(f"Timed out creating the registry in etcd at {client.endpoint}. Try again.")
 
 
@@ -158,7 +159,7 @@ async def open_epoch(
                 ],
             )
         except TimedOut:
-            continue  # The next read shows whether the write succeeded.
+            continue  # Read the key again to check whether the write succeeded.
         if not response.succeeded:
             prefix = keys.chunk + uploaded.ulid.encode()
             await client.delete(prefix + b"/", prefix + b"0")
@@ -166,10 +167,10 @@ async def open_epoch(
 
 
 async def clear(client: EtcdClient, keys: Keys) -> None:
-    """Delete the data of an epoch that has ended and that no node needs any longer.
+    """Delete the etcd data of an epoch that has ended and is no longer needed.
 
-    Two keys remain. The ``init`` key prevents the epoch from being created again, and the ``seal``
-    key lets nodes that were offline find the next epoch.
+    Two keys are kept. The ``init`` key prevents the epoch from being created again, and the
+    ``seal`` key lets nodes that were offline find the next epoch.
     """
     seal = (await client.range(rpc.range_request(keys.seal))).one
     assert seal.create_revision, "Only a sealed epoch may be deleted."
@@ -221,7 +222,7 @@ def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> Non
 
 
 def _compare(client: EtcdClient, keys: Keys, init: Init, epoch: Epoch) -> None:
-    """Raise an error unless ``init`` belongs to ``epoch`` and was written to this etcd cluster."""
+    """Raise an error if the stored log belongs to a different epoch or etcd cluster."""
     if init.format != FORMAT:
         raise Invalid(
             f"The etcd log under {keys.prefix} was written by a newer version (format "
@@ -256,7 +257,10 @@ async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None
 
 
 async def _accept(client: EtcdClient, keys: Keys) -> None:
-    """Record the current etcd cluster id in the log, so that a restored etcd is accepted."""
+    """Store the current etcd cluster id in the log's metadata.
+
+    This lets nodes use the log again after etcd has been restored from a backup.
+    """
     found = (await client.range(rpc.range_request(keys.init))).one
     if not found.create_revision:
         return

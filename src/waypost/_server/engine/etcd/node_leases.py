@@ -24,15 +24,21 @@ Guard = tuple[bytes, int]
 """An etcd key and its creation revision."""
 
 LEASE_S: Final = 5
-"""The TTL of a node's etcd lease.
+"""The TTL of a node's etcd lease, in seconds.
 
-It is long enough to survive a typical etcd election, and short enough to detect a failed node
-quickly.
+The TTL is long enough for the lease to survive a typical etcd leader election, and short enough to
+detect a failed node quickly.
 """
 RENEW_S: Final = 1.5
-"""Interval between lease renewals. The lease survives two failed renewals in a row."""
+"""The interval between lease renewals.
+
+With this interval, the lease does not expire even if two consecutive renewals fail.
+"""
 _RETRY_S: Final = 0.5
-"""Delay after a failed etcd request, which allows several retries within one lease."""
+"""The delay before a failed etcd request is retried.
+
+The delay is short enough to allow several retries before the lease expires.
+"""
 
 
 class NodeLeases:
@@ -141,12 +147,12 @@ class NodeLeases:
         if not expirer.kvs:
             await self._apply_for_expirer()
         elif expirer.one.value == _value(self._node, self._lease):
-            # This node already holds the key. It may have missed the response to the transaction
-            # that created it.
+            # This node already holds the expirer key. An earlier transaction created the key, but
+            # the response may have been lost.
             self.guard = (keys.expirer, expirer.one.create_revision)
         start = response.header.revision + 1
-        # Watch the liveness keys and the expirer key with a single range. The other keys in that
-        # range hold the initial state, which is written before any node joins.
+        # Watch the liveness keys and the expirer key as a single key range. That range also
+        # contains the keys of the initial state, but those are only written before any node joins.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for update in self._client.watch(request):
             for event in update.events:

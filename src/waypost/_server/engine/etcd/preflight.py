@@ -22,17 +22,18 @@ The check assumes this value, because the etcd API does not report the configure
 _OPERATIONS: Final = 100
 """The number of operations in the test transaction.
 
-It equals the size of the largest real transaction, which deletes old entries after a snapshot.
+The number matches the largest transaction that Waypost sends, which deletes old log entries after a
+snapshot.
 """
 _TIMEOUT_S: Final = 5.0
-"""Timeout for each check. It matches the time that the log allows for a write (``WRITE_S``)."""
+"""The timeout for each check. The value matches the timeout for real writes (``WRITE_S``)."""
 _NO_SPACE, _CORRUPT = 1, 2
 
 
 async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> list[str]:
-    """Try each operation that the registry needs on temporary keys, and return the problems found.
+    """Test the etcd operations that the registry needs, and return the problems found.
 
-    The keys are created under ``root``. ``state_bytes`` is the size of a snapshot of the registry.
+    The tests use temporary keys under ``root``. ``state_bytes`` is the size of a registry snapshot.
     """
     scratch = f"{root.rstrip('/')}/preflight/{new_ulid().decode()}/".encode()
     findings: list[str] = []

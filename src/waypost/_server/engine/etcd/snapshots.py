@@ -27,20 +27,26 @@ from waypost.errors import TimedOut
 log = logging.getLogger("waypost.consensus.etcd")
 
 LOG_BYTES_MIN: Final = 16 << 20
-"""Minimum log growth that triggers a snapshot by size. A smaller log is quick to replay."""
-LOG_ENTRIES_MIN: Final = 20_000
-"""Minimum number of new entries that triggers a snapshot by count.
+"""The minimum size of the new log entries at which a snapshot is taken.
 
-This limits the number of keys when entries are small.
+A smaller log can be replayed quickly, so a snapshot would not be worth the cost.
+"""
+LOG_ENTRIES_MIN: Final = 20_000
+"""The minimum number of new log entries at which a snapshot is taken.
+
+If entries are small, the size threshold alone would let too many keys accumulate in etcd.
 """
 _BYTES_PER_ENTRY: Final = 1024
-"""The number of snapshot bytes assumed to take as long to load as one entry takes to replay.
+"""The estimated cost of replaying one log entry, expressed in bytes of snapshot data.
 
-It scales the entry threshold with the snapshot size, so that large snapshots are written less
-often.
+The snapshot size is divided by this value to get the number of entries that triggers the next
+snapshot. Large snapshots are therefore written less often.
 """
 _DELETES: Final = 100
-"""Deletions per transaction. By default, etcd allows 128 operations in a transaction."""
+"""The maximum number of keys to delete in one transaction.
+
+By default, etcd allows at most 128 operations per transaction.
+"""
 
 
 def is_due(snapshot: SnapshotHead | None, entries: int, size: int) -> bool:
@@ -82,7 +88,7 @@ async def write_snapshot(
             [rpc.put(keys.snaphead, value)],
         )
     except TimedOut as error:
-        log.info("%s", error)  # The next read shows whether the write succeeded.
+        log.info("%s", error)  # The read below shows whether the write succeeded.
     now = (await client.range(rpc.range_request(keys.snaphead))).one
     if now.value != value:
         prefix = keys.snap + state.ulid.encode()

@@ -30,12 +30,18 @@ log = logging.getLogger("waypost.consensus.etcd")
 WRITE_S: Final = 5.0
 """How long a write is retried before its outcome is reported as unknown.
 
-This outlasts a typical etcd election.
+The value is longer than a typical etcd leader election.
 """
 _RETRY_S: Final = 0.05
-"""Delay before resending a write. It is short because all later writes are waiting."""
+"""The delay before a failed write is retried.
+
+All later writes are queued behind the failed write, so the delay is short.
+"""
 _TAKE_OVER_ATTEMPTS: Final = 4
-"""Maximum attempts to claim the node name. Repeated conflicts mean that another process uses it."""
+"""The maximum number of attempts to claim the node name in etcd.
+
+If all attempts conflict, another process must be using the same name.
+"""
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -46,7 +52,10 @@ class Item(msgspec.Struct, frozen=True):
     kind: int
     payload: bytes
     guard: tuple[bytes, int] | None
-    """An optional key and the creation revision that it must have for the write to succeed."""
+    """An optional (key, revision) condition.
+
+    The write succeeds only if the etcd key exists and was created at that revision.
+    """
 
 
 class Writer:
@@ -104,7 +113,7 @@ class Writer:
             self.is_reachable = False
 
     async def take_over(self) -> None:
-        """Claim this node's name in etcd, so that older processes using it cannot write."""
+        """Claim this node's name in etcd, so that older processes with that name cannot write."""
         key = self.owner_key
         for attempt in range(_TAKE_OVER_ATTEMPTS):
             # Delete any existing claim. It may belong to an earlier process, or to a previous
@@ -133,7 +142,7 @@ class Writer:
             )
 
     async def give_back(self) -> None:
-        """Release the node's name. This writer cannot write afterward."""
+        """Release this node's name in etcd. No further writes are possible afterward."""
         key = self.owner_key
         await self._client.txn([rpc.created_at(key, self._created)], [rpc.delete(key)])
 
@@ -206,7 +215,10 @@ class Writer:
         return await self._client.txn(compares, puts, gets)
 
     def _is_settled_by(self, response: rpc.TxnResponse, item: Item) -> bool:
-        """Handle a transaction whose conditions failed. Return False if it should be resent."""
+        """Handle a transaction whose conditions were not met.
+
+        Return True if the write is finished, or False if it must be retried.
+        """
         owner, seal, init = (each.one for each in response.ranges)
         if seal.create_revision and not owner.create_revision:
             self._log.not_put(item, _unknown("The log has ended and was deleted."))
@@ -230,9 +242,7 @@ class Writer:
                 f"The registry's log under {self._keys.prefix} was deleted from etcd."
             )
         if seal.create_revision:
-            error = Unavailable(
-                "The log is sealed and continues in a new epoch. Retry in a moment."
-            )
+            error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
             self._log.not_put(item, error)
             return True
         assert item.guard is not None, "The guard is the only remaining condition that can fail."
