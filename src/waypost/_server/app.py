@@ -56,12 +56,12 @@ _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
 CHECK_EVERY_S: Final = 0.01
 """How often a starting node checks whether it has caught up with its peers.
 
-A longer interval would delay every startup.
+A longer interval would slow down every startup.
 """
 WARN_EVERY_NS: Final = 5_000_000_000
-"""How often a starting node logs that it is still waiting.
+"""How often a starting node logs that it is still waiting for its peers.
 
-A normal election finishes well within this time.
+A normal election finishes well within this interval, so a normal startup logs no warning.
 """
 
 
@@ -92,8 +92,10 @@ class Server:
         """
         self.config = config
         self.addresses: dict[str, str] = {}
-        """The ``host:port`` of each opened port: native, http, https, nacos, dns, dns_tls, xds and
-        xds_tls."""
+        """The ``host:port`` of each open port, by name.
+
+        The possible names are native, http, https, nacos, dns, dns_tls, xds and xds_tls.
+        """
         self._clock = clock
         self._on_fatal = on_fatal or _log_fatal
         self._listeners: list[Listener] = []
@@ -154,7 +156,7 @@ class Server:
         await self.node.stop()
 
     async def stop_listeners(self) -> None:
-        """Stop the listeners in reverse order, so that the port that peers use closes last."""
+        """Stop the listeners in reverse order, so that the peer port closes last."""
         if self._securing is not None:
             self._securing.cancel()
             await asyncio.gather(self._securing, return_exceptions=True)
@@ -184,7 +186,7 @@ class Server:
             await links.close()
 
     async def _open_node(self) -> tuple[NativePort, ClientCertificates]:
-        """Open the native port and start the node. Close the port if the node fails to start."""
+        """Open the native-protocol port and start the node. Close the port if startup fails."""
         config = self.config
         keys = await open_keys(config.node)
         if config.tls_files is not None:
@@ -254,7 +256,7 @@ class Server:
             await asyncio.sleep(CHECK_EVERY_S)
 
     async def _follow_securing(self) -> None:
-        """Watch for the registry to be secured, then open the operator socket and the TLS ports."""
+        """Wait until the registry is secured, then open the operator socket and the TLS ports."""
         has_changed = asyncio.Event()
         self.node.on_new_access.append(has_changed.set)
         while True:
@@ -295,7 +297,7 @@ class Server:
 
 
 def _certificate_names(config: ServerConfig) -> set[str]:
-    """Return the names and addresses that a client may check the certificate against."""
+    """Return the host names and IP addresses that the server's certificate must cover."""
     from waypost._server.api.http_server.hosts import (
         addresses_of_this_machine,
         names_of_this_machine,
@@ -323,7 +325,7 @@ class ServerThread:
         self._thread = threading.Thread(target=self._run, name="waypost-registry", daemon=True)
 
     def start(self) -> "ServerThread":
-        """Start the server and block until it is listening. Startup errors are raised here."""
+        """Start the server and block until it is listening. Reraise any error from startup."""
         self._thread.start()
         self._started.wait()
         if self._failure is not None:

@@ -15,7 +15,10 @@ NATIVE_PORT: Final = 8300
 HTTP_PORT: Final = 8500
 HTTPS_PORT: Final = 8501
 XDS_TLS_PORT: Final = 8503
-"""The four default ports match Consul's, so existing firewall rules keep working."""
+"""The default xDS TLS port.
+
+This port and the three default ports above match Consul's, so existing firewall rules keep working.
+"""
 OPTIONAL_APIS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
 """The APIs that ``ServerConfig.without`` can disable."""
 
@@ -41,18 +44,21 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The xDS TLS port. If None, ``effective_xds_tls_port`` chooses the default."""
     dns_tls_port: int | None = None
     tls_files: tuple[str, str] | None = None
-    """The paths of a certificate and its key. By default a secured registry issues its own."""
+    """The paths of a TLS certificate and its private key.
+
+    If None, a secured registry generates a certificate.
+    """
     client_ca: str | None = None
-    """The path of an additional CA for xDS client certificates."""
+    """The path of an additional CA certificate for verifying xDS client certificates."""
     public_names: Collection[str] = ()
     """Additional host names to accept in HTTP requests and to list in the certificate."""
     proxy_from: Collection[str] | None = None
     """The networks of trusted reverse proxies."""
 
     datacenter: str = "dc1"
-    """The name of this site."""
+    """The name of the site (data center) that this server belongs to."""
     sites: Mapping[str, str] = {}
-    """The connection string of each other site, by name."""
+    """The connection string of each remote site, by site name."""
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
     agents_domain: str = ""
     """The domain under which the agents API publishes its entries."""
@@ -75,10 +81,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         return self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self.xds_port)
 
     def _tls_port(self, port: int | None, default: int, plaintext_port: int | None) -> int | None:
-        """Return the TLS port to open, or None to open no TLS port.
+        """Return the TLS port to open, or None if no TLS port should be opened.
 
-        If no port is configured, a default is used only if other machines can reach the plaintext
-        port.
+        If no TLS port is configured, the default port is opened only when the plaintext port is
+        reachable from other machines.
         """
         if port is not None or plaintext_port is None or is_loopback(self.host):
             return port

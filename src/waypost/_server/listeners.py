@@ -45,13 +45,14 @@ _HTTP_MODULES: Final = (
 
 
 class ListenerContext(msgspec.Struct, frozen=True):
-    """The parts of a running server that its listeners share."""
+    """The server state that is shared by all listeners."""
 
     config: ServerConfig
     node: Node
     registry: NodeRegistry
     port: NativePort
-    """The native port. Its queue of TLS handshakes is shared by all listeners."""
+    """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
+    """
     client_certificates: ClientCertificates
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
@@ -78,17 +79,21 @@ class Listener(ABC):
         """Start listening. Raises ``OSError`` if the address is unavailable."""
 
     async def start_tls(self, certificate: ServerCertificate) -> None:  # noqa: B027 - optional
-        """Open the TLS port, if there is one. Called at most once, after ``start``."""
+        """Open the listener's TLS port, if any.
+
+        The server calls this at most once, after ``start``.
+        """
 
     @abstractmethod
     async def stop(self) -> None:
-        """Close all ports and connections. Also called if ``start`` has failed."""
+        """Close all ports and connections. The server calls this even if ``start`` has failed."""
 
 
 class NativeListener(Listener):
     """The listener for the native protocol.
 
-    The port is opened before this listener starts, because peers use it while the node joins.
+    The port is already open when this listener starts, because peers connect to the port while the
+    node is joining the cluster.
     """
 
     def __init__(self, context: ListenerContext) -> None:
@@ -150,7 +155,8 @@ class HttpListener(Listener):
 class NacosListener(Listener):
     """The listener for the Nacos gRPC API.
 
-    It starts after the HTTP listener, because clients derive the gRPC ports from the HTTP ports.
+    Nacos clients derive the gRPC ports from the HTTP ports, so this listener starts after the HTTP
+    listener.
     """
 
     def __init__(self, context: ListenerContext) -> None:
@@ -260,7 +266,7 @@ def client_listeners(context: ListenerContext) -> list[Listener]:
 
 
 def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
-    """Build the HTTP listener and, if Nacos is enabled, the gRPC listener that goes with it."""
+    """Build the HTTP listener, plus the Nacos gRPC listener if the Nacos API is enabled."""
     if not _is_enabled(context.config, "nacos"):
         return [HttpListener(context, port, None)]
     nacos = NacosListener(context)
@@ -268,9 +274,10 @@ def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
 
 
 def import_apis(config: ServerConfig) -> None:
-    """Import the enabled APIs before the node runs, because an import blocks its event loop.
+    """Import the modules of the enabled APIs before the node starts.
 
-    This also reports a missing package early.
+    A later import would block the running node's event loop. Importing early also reveals missing
+    packages at startup.
     """
     if _has_xds(config):
         _import_xds()

@@ -234,5 +234,5 @@ async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> No
 
 def test_a_node_that_never_heard_a_leader_says_that_the_age_of_its_data_is_unknown() -> None:
     view = cast("LocalView", SimpleNamespace(age_ms=AGE_UNKNOWN_MS))
-    with pytest.raises(TooStale, match="its data may be of any age"):
+    with pytest.raises(TooStale, match="its data may be arbitrarily old"):
         LocalView.require_fresh(view, 100, 0)

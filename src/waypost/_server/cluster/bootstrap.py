@@ -50,25 +50,29 @@ from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_ca
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 0.2
-"""The interval between polls of a peer. A longer interval would delay the first startup."""
+"""The interval between bootstrap requests to a peer. A longer interval would slow the first start.
+"""
 REQUEST_TIMEOUT_S: Final = 1.0
-"""The timeout for one poll. A running peer responds from memory, so a second is ample."""
+"""The timeout for one bootstrap request.
+
+A running peer responds without disk I/O, so one second is enough.
+"""
 _LOG_EVERY_S: Final = 5.0
 """How often a node logs that it is still waiting for its peers.
 
-A normal bootstrap takes less time than this and therefore logs no warning.
+A normal bootstrap finishes within this interval, so it produces no warning.
 """
 _T = TypeVar("_T")
 
 
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that is looking for its cluster."""
+    """The settings of a new node that has not joined or bootstrapped a cluster yet."""
 
     name: str
     nid: int
     address: str
     members: dict[str, str]
-    """The address of each node in the initial cluster, by name. It is empty when joining."""
+    """The address of each node in the initial cluster by name, or empty if ``--join`` is used."""
     seeds: tuple[str, ...] = ()
     """The addresses of existing cluster nodes to join (``--join``)."""
     engine: str = "raft"
@@ -83,17 +87,18 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     addresses: dict[int, str] = {}
     """The node addresses that the responding peer reported, by node id."""
     is_initial_member: bool
-    """Whether this node is a member of the first epoch and can therefore start immediately."""
+    """Whether this node is one of the cluster's initial members, which can start immediately."""
 
 
 Commit = Callable[[BootstrapResult], None]
-"""A callback that stores the result durably before it returns."""
+"""A callback that writes a ``BootstrapResult`` to disk and returns once the write is durable."""
 
 
 async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> BootstrapResult:
-    """Find or bootstrap the cluster of ``node``, and return the result once it is stored.
+    """Join or bootstrap a cluster for ``node``, and return the result once it is stored on disk.
 
-    Bootstrap requests from peers are served on ``port`` until the native API takes it over.
+    This function also serves bootstrap requests from peers on ``port``, until the native API takes
+    over the port.
     """
     search = _ClusterSearch(node, commit, port.keys)
     loop = asyncio.get_running_loop()
@@ -110,7 +115,7 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
 
 
 class _ClusterSearch:
-    """The state of one node's search for its cluster."""
+    """The state of a new node while it polls its peers to find or bootstrap a cluster."""
 
     def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
         self.node = node
@@ -152,7 +157,7 @@ class _ClusterSearch:
 
     @property
     def waiting(self) -> str:
-        """A message that lists the nodes that this node is waiting for, and their last errors."""
+        """A message that lists the peers that have not responded yet, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
         who = ", ".join(missing) or ", ".join(self.node.seeds) or min(self.node.members)
         causes = (
@@ -233,7 +238,7 @@ class _ClusterSearch:
             self.found.set_result(cluster)
 
     def respond(self, request: BootstrapRequest) -> BootstrapResponse:
-        """Build the response for a peer that is looking for its cluster."""
+        """Build the response to a peer's bootstrap request."""
         node = self.node
         if request.names != sorted(node.members) and request.names:
             raise Unavailable(
@@ -314,7 +319,7 @@ class _OneQuestion(asyncio.Protocol):
 
 
 class _BootstrapPeer(asyncio.Protocol):
-    """An incoming connection from a peer or client while this node has no cluster."""
+    """Handles an incoming connection from a peer or client before this node has a cluster."""
 
     def __init__(self, search: _ClusterSearch) -> None:
         self._search = search

@@ -17,26 +17,30 @@ from typing import Final
 log = logging.getLogger("waypost.cluster")
 
 QUIET_NS: Final = 20_000_000_000
-"""How long the set of nodes must be stable before clients move.
+"""How long the set of nodes must be unchanged before clients are rebalanced.
 
-It is meant to exceed the pause between two steps of a rolling restart.
+The value should exceed the time between node restarts in a rolling restart, so that rebalancing
+waits until the restart has finished.
 """
 REPORT_NS: Final = 3_000_000_000
 """The maximum age of the client count that a peer reported.
 
-Peers report every second. After three missed reports, no more clients are moved to that peer.
+Peers report every second. If a peer misses three reports, no more clients are moved to that peer.
 """
 SHARE_MAX: Final = 1.1
-"""The multiple of the average client count above which a node starts to move clients away.
+"""The ratio of a node's client count to the cluster average above which clients are rebalanced.
 
-The margin prevents normal fluctuations from triggering a rebalance.
+The 10% margin prevents normal fluctuations from triggering a rebalance.
 """
 SURPLUS_MIN: Final = 4
-"""The minimum number of excess clients to move. Fewer are not worth the reconnections."""
-STEPS: Final = 12
-"""The approximate number of seconds over which a node moves its excess clients.
+"""The minimum number of excess clients that triggers a rebalance.
 
-Moving them gradually avoids a burst of reconnections.
+A smaller imbalance is not worth forcing clients to reconnect.
+"""
+STEPS: Final = 12
+"""The approximate number of seconds that a node takes to redirect its excess clients.
+
+Redirecting clients gradually avoids a burst of reconnections.
 """
 
 

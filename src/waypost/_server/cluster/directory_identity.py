@@ -24,16 +24,20 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster id as 16 hexadecimal digits, or empty until the node has found its cluster."""
     node: str
     nid: int
-    """The node id. It is random for each new directory, so a wiped node counts as a new node."""
-    epoch: Epoch | None = None
-    """The epoch that was current when the node found its cluster."""
-    addresses: dict[int, str] = {}
-    """The addresses of the nodes when this node found its cluster, by node id.
+    """The node id, which is generated randomly for each new data directory.
 
-    They are stored separately because the epoch of a single-node cluster contains no address.
+    A node whose data directory was wiped is therefore treated as a new node.
+    """
+    epoch: Epoch | None = None
+    """The epoch (cluster configuration) at the time when this node joined or bootstrapped."""
+    addresses: dict[int, str] = {}
+    """The address of each node by node id, at the time when this node joined the cluster.
+
+    The addresses are stored separately from ``epoch``, because the epoch of a single-node cluster
+    contains no address.
     """
     has_peers: bool = False
-    """Whether the node has peers from which it can repair a damaged log."""
+    """Whether the node has peers. If so, a damaged log can be repaired from the peers' logs."""
     bootstraps_secured: bool = msgspec.field(default=False, name="founds_secured")
     """True if this node created a registry whose first log entry must enable authentication."""
 

@@ -28,11 +28,11 @@ from waypost._server.cluster.inspection import Inspection, inspect_directory, is
 from waypost.errors import CorruptData, Invalid
 
 REPLACES_ETCD = "raft"
-"""The engine that the survivors use if their log was stored in an etcd cluster that is now lost."""
+"""The engine that replaces etcd when a cluster is recovered after the permanent loss of etcd."""
 
 
 class Survivor(msgspec.Struct, frozen=True):
-    """A surviving data directory and its role in the recovery."""
+    """The data directory of a surviving node, and how the recovery affects that node."""
 
     path: Path
     findings: Inspection
@@ -40,7 +40,7 @@ class Survivor(msgspec.Struct, frozen=True):
     is_taken: bool
     """True if the node will be a member of the recovered cluster."""
     why: str
-    """The reason why the node is excluded and how to rejoin it, or empty if it is included."""
+    """Why the node is excluded and how it can rejoin the cluster, or empty if it is included."""
     dropped: int
     """The number of entries in the node's log that the recovery discards."""
 
@@ -64,7 +64,7 @@ class Recovery(msgspec.Struct, frozen=True):
 
 
 def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
-    """Inspect the data directories and return a recovery plan, without changing them."""
+    """Inspect the data directories without modifying them, and return a recovery plan."""
     found = [(path, inspect_directory(path)) for path in paths]
     _require_same_cluster(found)
     best = max((each for _, each in found), key=_log_position)
@@ -178,8 +178,8 @@ def _newest_number(found: Inspection) -> int:
 def _last_retained(best: Inspection) -> Index:
     """Return the index of the last log entry that the recovery keeps.
 
-    This is the ``Seal`` entry that ends the current epoch, or the last entry if there is no such
-    entry.
+    If the log has a ``Seal`` entry that ends the current epoch, return the index of that entry.
+    Otherwise, return the last index of the log.
     """
     epoch = best.boot.epoch
     assert epoch is not None
@@ -195,7 +195,7 @@ def _entry_at(found: Inspection, index: Index) -> Entry | None:
 
 
 def _identity_at(found: Inspection, index: Index) -> tuple[Ballot, int] | None:
-    """Return the ballot and chained checksum that identify the log up to ``index``, or None."""
+    """Return the ballot and cumulative checksum of the log at ``index``, or None if unknown."""
     if index == found.boot.snap.index:
         snap = found.boot.snap
         return (snap.ballot, snap.chain) if snap.ballot != NO_BALLOT else None

@@ -1,4 +1,8 @@
-"""Obtain the cluster secret at startup from disk, a file or an invite, or generate a new one."""
+"""Load or create the cluster secret when a node starts.
+
+The secret comes from the data directory, a secret file or an invite. Otherwise, a new secret is
+generated.
+"""
 
 import asyncio
 import logging
@@ -22,7 +26,11 @@ log = logging.getLogger("waypost.cluster")
 
 
 async def open_keys(config: NodeConfig) -> NodeKeys:
-    """Load or create a node's keys. Raise ``Invalid`` if the options conflict with its data."""
+    """Load or create a node's keys.
+
+    Raises:
+        Invalid: The node's options conflict with the contents of its data directory.
+    """
     keys = NodeKeys(config.data_dir, config.name)
     is_new = not (config.data_dir and has_cluster(config.data_dir))
     given = read_cluster_secret(config.secret_file) if config.secret_file else None
@@ -33,8 +41,8 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
             _require_same(keys, config.invite.fingerprint, config.data_dir, "--join")
     elif given is not None and is_new:
         keys.use(given)
-    # The other nodes of this existing cluster may not have the secret yet. Store it now, but don't
-    # use it until an operator runs 'waypost secure'.
+    # The other nodes of this existing cluster may not have the secret yet. Store the secret now,
+    # but don't use it until an operator runs 'waypost secure'.
     elif given is not None:
         keys.stage(given)
         keys.given = given

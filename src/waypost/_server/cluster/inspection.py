@@ -70,10 +70,13 @@ class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     node: int
     in_use_by: str
-    """The process that is using the directory, if any. The report may then be inconsistent."""
+    """The process that is using the directory, or empty if there is none.
+
+    The report on a directory that is in use may be inconsistent.
+    """
     epoch: EpochReport | None
     left: EpochReport | None
-    """A newer epoch that the node has learned about but not started."""
+    """A newer epoch that a peer has announced but that this node has not started yet."""
     snapshots: list[SnapshotFile]
     segments: int
     log_bytes: int
@@ -85,19 +88,19 @@ class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
     """The highest index that is known to be committed."""
     unreadable: list[Index]
     is_suspect: bool
-    """True if damage to the log may have lost acknowledged writes or this node's election votes."""
+    """True if the log is damaged and may be missing acknowledged writes or election votes."""
     damage: list[str]
     contents: Contents | None
-    """The state at the last entry that is known to be committed."""
+    """The registry's state as of the last log entry that is known to be committed."""
     whole: Contents | None
-    """The state after also applying the uncommitted entries.
+    """The registry's state including the log entries that are not known to be committed.
 
-    It is None if there are no such entries or they cannot be read.
+    The value is None if there are no such entries or if they cannot be read.
     """
 
 
 class Inspection(msgspec.Struct, frozen=True):
-    """A directory report, together with the recovered data that it is based on."""
+    """A report on a data directory, together with the data that was read from the directory."""
 
     directory: DirectoryContents
     boot: Boot

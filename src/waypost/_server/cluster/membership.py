@@ -1,12 +1,12 @@
 """Report and change the cluster's membership, as requested by ``waypost cluster``.
 
-The leader handles all requests, and other nodes forward requests to it. A change ends the current
-epoch and starts the next one (see ``waypost._consensus.epochs.member``). The response is sent once
-the new epoch is operational.
+The leader handles all requests, and other nodes forward requests to the leader. A change ends the
+current epoch and starts the next one (see ``waypost._consensus.epochs.member``). The response is
+sent once the new epoch is operational.
 
-A node that was started with ``--join`` or restarted with an empty disk first catches up, and then
-requests membership until it succeeds. It replaces a member with the same name if that member is
-unreachable.
+If a node was started with ``--join`` or restarted with an empty disk, it first catches up with the
+log. The node then requests membership until it is accepted. If an unreachable member has the same
+name, the new node replaces that member.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ CHANGE_S: Final = 10.0
 EPOCH_START_S: Final = 5.0
 """How long to wait for a new epoch to elect a leader and replicate the earlier entries.
 
-A healthy cluster needs only a fraction of this.
+A healthy cluster needs only a fraction of this time.
 """
 LEADERLESS_S: Final = 2.0
 """How long a membership change waits for a leader or a reachable peer.
@@ -43,18 +43,22 @@ LEADERLESS_S: Final = 2.0
 The value is longer than a normal election.
 """
 HAND_OVER_S: Final = 1.0
-"""The timeout for a leadership transfer. It is short because it delays a planned shutdown."""
-POLL_S: Final = 0.005
-"""How often the engine's status is polled during a change.
+"""The timeout for a leadership transfer.
 
-Changes are rare, so fast polling is cheap.
+A planned shutdown waits for the transfer, so the timeout is short.
+"""
+POLL_S: Final = 0.005
+"""How often the engine's status is polled during a membership change.
+
+Membership changes are rare, so a short interval costs little CPU time overall.
 """
 JOIN_AGAIN_S: Final = 0.5
-"""The interval between join requests, which keeps a joining node from flooding the leader."""
+"""The interval between join requests. The delay keeps a joining node from flooding the leader."""
 AWAY_NS: Final = 2_000_000_000
 """The time without contact after which a node is considered unreachable.
 
-The value matches ``CUT_OFF_MS``, after which a node considers its own quorum lost.
+The value equals ``CUT_OFF_MS``, which is how long an isolated node takes to conclude that it has
+lost quorum.
 """
 CAUGHT_UP_NS: Final = 1_000_000_000
 """How far a learner may lag behind the leader when it requests to become a voting member.
@@ -67,14 +71,14 @@ CLUSTER_ENGINE: Final = "raft"
 ETCD: Final = "etcd"
 ENGINES: Final = ("local", "raft", "paxos", ETCD)
 KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
-"""The etcd settings that a change may contain.
+"""The etcd settings that are allowed in a request to change the engine.
 
-Credentials are excluded because each node has its own.
+Credentials are not allowed, because they are configured separately on each node.
 """
 PREFLIGHT_S: Final = 12.0
 """The timeout for a peer to verify that it can use etcd.
 
-The peer has to import gRPC, connect to etcd and send several requests.
+The timeout is long because the peer has to import gRPC, connect to etcd and send several requests.
 """
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -100,7 +104,8 @@ class Membership:
         self._security = security
         self._clock = clock
         self.external_logs: EtcdLogs | None = None
-        """The etcd integration, which is used here to test access before switching engines."""
+        """The etcd integration, which checks that etcd is accessible before the engine is switched.
+        """
         self._one_at_a_time = asyncio.Lock()
         calls.serve(PREFLIGHT, self._handle_preflight)
         calls.serve(CLUSTER, self._handle_cluster_request)
@@ -213,8 +218,8 @@ class Membership:
         status = self._engine.member_status
         if engine == SOLO_ENGINE and len(members) > 1:
             engine = CLUSTER_ENGINE
-        # Update this node's member entry, because it has no address if the node was started as a
-        # single-node cluster.
+        # Refresh this node's entry in the member list. If the node was started as a single-node
+        # cluster, the existing entry has no address.
         if self._me.nid in members:
             members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
         settings = dict(status.epoch.settings) if settings is None else settings
@@ -244,7 +249,7 @@ class Membership:
     ) -> dict[str, str]:
         """Verify that each reachable member can use etcd.
 
-        Return the settings with the id of the etcd cluster added.
+        Return ``settings`` extended with the etcd cluster's id.
         """
         if not settings.get("endpoints"):
             raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
@@ -270,9 +275,10 @@ class Membership:
         return (await self.external_logs.preflight(_decode_settings(body))).encode()
 
     async def hand_over(self, to: int = 0) -> bool:
-        """Transfer leadership to the member ``to``, or to the most up-to-date member if it is 0.
+        """Transfer leadership to the member with id ``to``.
 
-        Return False if this node is the leader and no other member took over in time.
+        If ``to`` is 0, choose the most up-to-date member. Return False if this node is the leader
+        and no other member took over in time.
         """
         status = self._engine.member_status
         if status.epoch.engine == ETCD or status.leader != self._me.nid:
@@ -394,7 +400,7 @@ class Membership:
     # Joining
 
     async def join(self) -> None:
-        """Request membership until this node is a member or is permanently rejected."""
+        """Repeat the join request until this node becomes a member or is permanently rejected."""
         complaint = ""
         while True:
             status = self._engine.member_status
@@ -429,7 +435,8 @@ class Membership:
                 await self._add(hello)
             elif self._is_away(old[0]):
                 log.info(
-                    "Node %s returned with an empty disk and is replacing its previous membership.",
+                    "Node %s has restarted with an empty disk and is replacing its previous "
+                    "membership.",
                     hello.name,
                 )
                 await self._replace(old[0], hello)
@@ -445,7 +452,7 @@ class Membership:
 
 
 def _peer(hello: PeerHello) -> Peer:
-    """Convert a peer's handshake into an epoch member entry."""
+    """Build an entry for the member list from a peer's handshake message."""
     return Peer(hello.name, hello.address, hello.key)
 
 

@@ -26,31 +26,37 @@ from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, Way
 log = logging.getLogger("waypost.cluster")
 
 RENEW: Final = "renew"
-"""The method that renews a session on the node that owns it. The body is the session id."""
+"""The RPC that renews a session on the node that owns the session.
+
+The request body is the session id.
+"""
 SEEN: Final = "seen"
-"""The method that waits until a node's watchers of a service have confirmed a revision."""
+"""The RPC that waits until a service's watchers on a node have acknowledged a revision."""
 CLUSTER: Final = "cluster"
-"""The method that forwards a client's ``wire.ClusterRequest`` to the leader."""
+"""The RPC that forwards a client's ``wire.ClusterRequest`` to the leader."""
 PREFLIGHT: Final = "preflight"
-"""The method that tests whether a node can use etcd. The body contains the etcd settings."""
+"""The RPC that tests whether a node can use etcd. The request body contains the etcd settings."""
 JOIN: Final = "join"
-"""The method that adds the calling node to the cluster (``waypost serve --join``)."""
+"""The RPC that adds the calling node to the cluster (``waypost serve --join``)."""
 STAGE: Final = "stage a secret"
-"""The method that sends a node a proposed cluster secret, or checks whether it has the secret."""
+"""The RPC that sends a new cluster secret to a node, or checks if the node has that secret."""
 UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
 
 RESPONSE_TIMEOUT_S: Final = 3.0
-"""The default timeout for a call. It is long enough for the peer to wait out an election."""
-SEND_ATTEMPTS: Final = 60
-"""The number of attempts to send a response.
+"""The default timeout for a call to a peer.
 
-The attempts are 50 ms apart, so they continue until the call would have timed out.
+The peer may have to wait for a leader election, so the timeout is longer than an election takes.
+"""
+SEND_ATTEMPTS: Final = 60
+"""The maximum number of attempts to send a response.
+
+The attempts are 50 ms apart, so together they span the default call timeout of 3 s.
 """
 CALLS_MAX: Final = 1_024
 """The maximum number of incoming calls that are handled concurrently.
 
-Each call runs in its own task, so the limit bounds the memory that peers can consume.
+Each call runs in a separate task, so the limit bounds the memory that peer calls can consume.
 """
 
 Send = Callable[[int, int, bytes], bool]

@@ -1,4 +1,4 @@
-"""Connect a node to its peers and dispatch each incoming frame to its handler."""
+"""Connect a node to its peers, and dispatch incoming frames to the appropriate handlers."""
 
 import asyncio
 import logging
@@ -89,7 +89,7 @@ class Cluster:
         engine.attach(self)
 
     def join(self) -> None:
-        """Start a task that requests membership once this node has caught up."""
+        """Start a task that asks to join the cluster once this node has caught up with the log."""
         self._tasks.append(asyncio.create_task(self.membership.join()))
 
     async def close(self) -> None:
@@ -107,7 +107,7 @@ class Cluster:
         await self.membership.hand_over()
 
     async def call_owner(self, name: str, session: str) -> None:
-        """Renew a session on the node that owns it."""
+        """Forward a session renewal to the node that owns the session."""
         await self.call(name, RENEW, session.encode())
 
     async def call(self, name: str, method: str, body: bytes) -> bytes:
@@ -129,7 +129,7 @@ class Cluster:
     async def all_seen(self, service: str, revision: int, deadline_ms: int) -> tuple[int, int]:
         """Wait until all watchers of a service on the connected nodes have applied ``revision``.
 
-        A node that does not respond counts as one unconfirmed watcher.
+        If a node does not respond, it is counted as one watcher that has not applied the revision.
         """
         body = peer_frames.encode((service, revision, deadline_ms))
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
@@ -146,8 +146,8 @@ class Cluster:
 
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         service, revision, deadline_ms = _decode_drain(body)
-        # Catch up with the log first, because watchers receive a revision only after this node has
-        # applied it.
+        # Catch up with the log first. This node cannot send a revision to its watchers until the
+        # node has applied that revision.
         await self._node.barrier()
         seen = await self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000)
         return peer_frames.encode(seen)
@@ -209,7 +209,10 @@ class Cluster:
         return any(self.peers.present) and not self._node.is_cut_off
 
     def share_clients(self, own: int) -> list[str]:
-        """Send the client count to the peers, and return the addresses to move clients to."""
+        """Send this node's client count to the peers.
+
+        Return one target address for each client that should be redirected to another node.
+        """
         count = peer_frames.encode(own)
         for hello in self.peers.present:
             self.peers.send(hello.nid, CLIENTS, count)
@@ -299,7 +302,7 @@ class Cluster:
         self._engine.peer_connected(src)
 
     def peer_left(self, src: int) -> None:
-        """Fail the calls and the snapshot transfer to a peer after its connection has closed."""
+        """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
         self._snapshot_sender.lost(src)
 

@@ -1,8 +1,8 @@
 """Create a new data directory from a snapshot file.
 
-The result is a single-node cluster with a new cluster id, node id and lineage. It continues from
-the backup's revision, but nodes, client caches and logs never mistake it for the old cluster. The
-directory has a temporary name until all of its contents are durable.
+The result is a single-node cluster that continues from the backup's revision. The cluster id, node
+id and log history id (lineage) are all new, so other nodes and clients cannot mistake the restored
+cluster for the old one. The directory has a temporary name until all of its contents are durable.
 """
 
 import os
@@ -43,7 +43,10 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     from_cluster: str
     contents: Contents
     identities: list[str] = []
-    """The identities whose tokens are valid again, even if they were revoked after the backup."""
+    """The identities whose tokens the restore has made valid.
+
+    These tokens are valid even if they were revoked after the backup was taken.
+    """
 
 
 def restore(
@@ -89,7 +92,7 @@ def restore(
             identities.put(msgspec.structs.replace(identity, credentials=()))
     making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
     if making.exists():
-        shutil.rmtree(making)  # An interrupted restore left this directory behind.
+        shutil.rmtree(making)  # Remove the leftovers of an interrupted restore.
     making.parent.mkdir(parents=True, exist_ok=True)
     cluster = secrets.token_hex(8)
     _fill(
@@ -118,7 +121,7 @@ def restore(
 def _adopt_sessions(catalog: Catalog, name: str) -> None:
     """Assign all sessions to the restored node.
 
-    The node grants each session a full lease when it starts, so clients have time to reconnect.
+    When the node starts, it restarts the lease of each session, so clients have time to reconnect.
     """
     for session in list(catalog.sessions):
         catalog.sessions.put(msgspec.structs.replace(session, node=name))

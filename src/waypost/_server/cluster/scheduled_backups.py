@@ -28,9 +28,10 @@ One minute is short enough to recover quickly and long enough not to flood the l
 """
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 RETENTION: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
-"""The number of backups to retain per period: the last 12, plus 7 daily and 8 weekly backups.
+"""The number of backups to retain: the 12 most recent, 7 daily and 8 weekly backups.
 
-Older backups are sparser, so about two months of history need at most 27 files.
+Each key is a ``strftime`` format that identifies a period. This policy covers about two months with
+at most 27 files.
 """
 
 
@@ -96,8 +97,8 @@ class ScheduledBackups:
         _sync(self._folder)
         known = self._known()
         for each in known.keys() - worth_keeping(list(known)):
-            # Never delete the new backup. It can look older than the others if the clock was set
-            # back.
+            # Never delete the backup that was just saved. If the system clock was set back, its
+            # timestamp can be older than those of earlier backups.
             if known[each] != newest:
                 known[each].unlink()
 

@@ -47,8 +47,11 @@ class ClusterSecurity:
         calls.serve(STAGE, self._handle_stage)
         calls.serve(UNSECURED, self._handle_unsecured)
         node.on_new_access.insert(
-            0, self._apply_security_state
-        )  # This callback updates the keys, so it must run before the API callbacks that read them.
+            0,
+            self._apply_security_state,
+            # This callback updates the keys, so it must run before the API callbacks that read the
+            # keys.
+        )
         self._keys.on_change.append(peers.reconsider)
         self._apply_security_state()
 
@@ -61,10 +64,10 @@ class ClusterSecurity:
         self._peers.reconsider()
 
     async def _confirm_reopening(self) -> None:
-        """Update whether peers may connect without the secret, after catching up with a quorum.
+        """Catch up with the log, and then update whether peers may connect without the secret.
 
-        The local log is not sufficient. A node that is still catching up may have just replayed an
-        old ``Reopen`` command, which made the secret optional but has since been reversed.
+        A node that is still catching up may have just replayed an old ``Reopen`` command, which
+        made the secret optional. A later log entry may have made the secret mandatory again.
         """
         if self._node.catalog.trust.is_reopened != self._keys.is_optional:
             await self._node.barrier()
@@ -97,7 +100,7 @@ class ClusterSecurity:
     async def rotate(
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
     ) -> list[str]:
-        """Replace the cluster secret. Return the names of the peers that received the new one."""
+        """Replace the cluster secret, and return the names of the peers that received it."""
         secret, previous = ClusterSecret(text or generate_cluster_secret()), self._keys.fingerprint
         if secret.fingerprint == previous:
             return []
@@ -186,12 +189,13 @@ class ClusterSecurity:
 
     async def _handle_stage(self, src: int, body: bytes) -> bytes:
         fingerprint, text = _decode_texts(body)
-        # Catch up with the log first. Applying an earlier secret change discards all staged
-        # secrets, which would include this one.
+        # Catch up with the log before staging the secret. Applying an earlier secret change
+        # discards all staged secrets, so the new secret would otherwise be lost.
         await self._node.barrier()
         if text:
-            # Accept a new secret only from an authenticated member. A peer that can store a secret
-            # here could also make this node switch to it (see ``Peers.accept``).
+            # Accept a new secret only from an authenticated member. Any peer that can stage a
+            # secret on this node could also make the node start using that secret (see
+            # ``Peers.accept``).
             if src not in self._engine.member_status.epoch.members or not self._peers.is_verified(
                 src
             ):
@@ -222,7 +226,7 @@ class ClusterSecurity:
         await node.barrier()
         key = key_hash(requested_key(invited.request, invite))
         command = AdmitNode(key, invited.name, invite=invite)
-        # Check locally first, so that a forged invite cannot cause a log write.
+        # Validate the invite locally first, so that a forged invite cannot cause a log write.
         unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
         principal = OperatorPrincipal(node, protocol="invite")
         principal.address = address
@@ -252,8 +256,8 @@ class ClusterSecurity:
     async def record_nodes(self) -> None:
         """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
 
-        This must run before every membership change. An epoch lists only the nodes removed by the
-        most recent change, so their keys could not be found afterward.
+        This method must run before every membership change. An epoch lists only the nodes that the
+        most recent change removed, so after another change, their keys could no longer be found.
         """
         if commands := self._unrecorded():
             await self._commit(self._itself, commands)
@@ -281,9 +285,9 @@ class ClusterSecurity:
         commands: list[Command] = [
             AdmitNode(key, name, nid) for nid, (key, name) in nodes.items() if key not in known
         ]
-        # Revoke the keys of removed members only after a majority of the new members has the old
-        # log entries. Until then, the new members may need to fetch those entries from the removed
-        # members.
+        # Revoke the keys of removed members only after a majority of the new members has stored the
+        # old log entries. Until then, the new members may need to fetch those entries from the
+        # removed members.
         if status.released:
             for nid in epoch.sources.keys() - epoch.members.keys():
                 key = trust.key_of(nid, epoch.sources)

@@ -42,13 +42,14 @@ log = logging.getLogger("waypost.cluster.sites")
 POLL_INTERVAL_S: Final = 0.25
 """How often the remote node's status is polled.
 
-Each poll confirms that the replica is up to date, so this is also the typical age of its data.
+Each poll confirms that the replica is up to date, so the replica is typically at most one interval
+behind the remote site.
 """
 SILENT_TICKS: Final = 6
 """The number of poll intervals without data after which the remote site is considered down.
 
-Six intervals tolerate a brief network outage. Intervals are counted instead of seconds, so that a
-stall of the local event loop is not mistaken for an outage.
+Six intervals are enough to tolerate a brief network outage. The link counts intervals instead of
+seconds, so that a stall of the local event loop is not mistaken for an outage.
 """
 CONFIRM_AFTER_S: Final = 0.1
 """The delay before this node acknowledges a change to the remote site.
@@ -57,32 +58,41 @@ When the remote site drains an instance, it waits for this acknowledgment. The d
 consumers time to receive the change first.
 """
 CATCH_UP_S: Final = 3.0
-"""The timeout for a linearizable read at the remote site. It allows for several WAN round trips."""
+"""The timeout for a linearizable read at the remote site.
+
+The value allows for several round trips over a wide-area network.
+"""
 START_S: Final = 10.0
 """The maximum time that startup waits for the first snapshots from the remote sites.
 
 The limit prevents a slow site from blocking startup.
 """
 QUEUED_MAX: Final = 20_000
-"""The maximum number of queued events. If it is reached, the link reconnects to limit memory use.
+"""The maximum number of events from the remote site that may be waiting to be applied.
+
+If the queue reaches this size, the link reconnects and fetches a new snapshot, which bounds memory
+use.
 """
 _ROWS_AT_ONCE: Final = 5_000
-"""The number of instances to apply before yielding, so that a snapshot does not stall the node."""
+"""The number of instances to apply before yielding to the event loop.
+
+Yielding regularly prevents a large snapshot from stalling the node.
+"""
 _REFUSED: Final = -1
-"""The placeholder watch id for a connection on which no watch may be started."""
+"""A sentinel watch id, which indicates that no watch may be started on the connection."""
 
 
 class SiteLinks:
     """The connections through which one node replicates all remote sites."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
-        """Create the links from a mapping of site names to connection strings."""
+        """Create one connection per remote site. ``addresses`` maps names to connection strings."""
         self._own_cluster = ""
         self._links = [SiteLink(*each, self._why_duplicate) for each in addresses.items()]
         self.sites = [link.site for link in self._links]
 
     async def open(self) -> None:
-        """Connect to the remote sites, and wait until each is replicated or found unreachable."""
+        """Connect to the remote sites, and wait until each site is replicated or is unreachable."""
         for link in self._links:
             link.open()
         with contextlib.suppress(TimeoutError):
@@ -120,7 +130,7 @@ class SiteLink:
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
         self.cluster = ""
-        """The remote cluster id. It is set as soon as the first snapshot starts to be applied."""
+        """The remote cluster's id, or empty until this node starts to apply the first snapshot."""
         self.was_attempted = asyncio.Event()
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
@@ -130,13 +140,14 @@ class SiteLink:
         """The connection that delivered the latest snapshot and now delivers the changes."""
         self._watch_id = 0
         self._watched_at_s = 0.0
-        """The earliest time at which the snapshot of the current watch was known to be up to date.
+        """The time at which the remote node was last known to be up to date when the watch started.
         """
         self._parts: Updates = {}
         self._held: Updates = {}
         """The instances that disappeared when the remote site was recreated or restored.
 
-        Their removal is delayed to give their providers time to register again.
+        This node delays removing these instances, so that their providers have time to register
+        them again.
         """
         self._held_until = 0.0
         self._changed_at_s = 0.0
@@ -163,7 +174,7 @@ class SiteLink:
         task.add_done_callback(self._tasks.discard)
 
     def disconnected(self) -> None:
-        """Do nothing, because the channel may soon reconnect to another node of the site."""
+        """Ignore the disconnect, because the channel may soon reconnect to another remote node."""
 
     # Link health
 
@@ -189,7 +200,7 @@ class SiteLink:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _poll(self, connection: Connection) -> None:
-        """Fetch the remote node's status, and start the watch if it is not running yet."""
+        """Fetch the remote node's status, and start the watch if no watch is running yet."""
         site, requested_s = self.site, time.monotonic()
         status = wire.decode_status(await connection.request(wire.STATUS))
         await self._applied()
@@ -197,9 +208,9 @@ class SiteLink:
             return
         current_at_s = requested_s - status.age_ms / 1000
         is_behind = status.cluster == site.cluster and status.revision < site.revision
-        # Don't watch a remote node that is behind the local replica. The exception is a node that
-        # was up to date more recently than the replica last changed. Its lower revision means that
-        # the site was restored from a backup, so its data replaces the replica.
+        # Don't watch a remote node whose revision is behind the local replica, unless the remote
+        # site was restored from a backup. A restore is assumed if the remote node was in sync with
+        # its cluster after the replica's last change. The remote data then replaces the replica.
         if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
             connection.send_frame(
@@ -238,8 +249,8 @@ class SiteLink:
         try:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.request(wire.RESOLVE, wire.encode(read))
-                # The remote node holds back changes while its send buffer is full. Wait until those
-                # changes have arrived as well.
+                # The remote node delays sending changes while its send buffer is full. Wait until
+                # any delayed changes have arrived too.
                 await connection.fence()
                 await self._applied()
                 while self._parts:
@@ -303,7 +314,8 @@ class SiteLink:
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
         try:
             instance = validate_instance(record.instance)
-        # The remote site may run a newer version that accepts values which this version rejects.
+        # Skip an invalid instance instead of failing. The remote site may run a newer Waypost
+        # version that accepts values that this version rejects.
         except Invalid as error:
             log.debug("Skipping an invalid instance from site %s: %s", self.site.name, error)
             return

@@ -42,7 +42,7 @@ log = logging.getLogger("waypost.cluster")
 CHUNK_BYTES: Final = 256 << 10
 """The size of a snapshot chunk.
 
-Consensus messages share the connection, so chunks are small to avoid delaying them.
+Snapshots share a connection with consensus messages, and large chunks would delay those messages.
 """
 WINDOW: Final = 4
 """The maximum number of unacknowledged chunks.
@@ -52,17 +52,17 @@ Four chunks are enough to overlap network and disk I/O, and need only 1 MiB of b
 OFFER_RETRY_S: Final = 0.5
 """How often the sender repeats its request to start a transfer.
 
-The request must be repeated because frames are dropped while the connection is not ready.
+The request may have to be repeated, because frames are dropped until the connection is ready.
 """
 SILENT_S: Final = 5.0
 """The time without progress after which the sender aborts the transfer.
 
-A healthy receiver writes a chunk to disk in much less time.
+A healthy receiver needs much less time than this to write a chunk to disk.
 """
 RETENTION_S: Final = 30.0
-"""How long the receiver retains an incomplete file.
+"""How long the receiver keeps an incomplete snapshot file.
 
-It leaves the sender time to reconnect and resume.
+The delay gives the sender time to reconnect and resume the transfer.
 """
 
 Send = Callable[[int, int, bytes], bool]
@@ -115,7 +115,7 @@ class SnapshotSender:
                 out.done(done)
 
     def lost(self, nid: int) -> None:
-        """End the transfer to a peer whose connection broke. A later transfer can resume it."""
+        """Abort the transfer to a peer that has disconnected. The transfer can be resumed later."""
         out = self._transfers.get(nid)
         if out is not None:
             out.done(StreamDone(out.stream, False, "The connection was lost."))
@@ -151,7 +151,7 @@ class _OutgoingSnapshot:
         self._progress.set()
 
     async def run(self) -> None:
-        """Send the snapshot and wait until the receiver confirms it. Raise an error on failure."""
+        """Send the snapshot and wait until the receiver acknowledges it, or raise an error."""
         found = await asyncio.to_thread(self._store.newest)
         if found is None:
             raise CorruptData(
@@ -194,7 +194,7 @@ class _OutgoingSnapshot:
         raise Unavailable(f"The receiver did not respond within {SILENT_S:g} s.")
 
     async def _send_frame(self, kind: int, body: bytes) -> None:
-        """Send a frame as soon as the connection accepts it."""
+        """Send a frame, retrying until the connection is ready to accept data."""
         for _ in range(round(SILENT_S / 0.05)):
             if self._send(self.nid, kind, body):
                 return
@@ -215,7 +215,7 @@ class _OutgoingSnapshot:
 
 
 class _ChunkReader:
-    """Reads a snapshot in chunks of at most ``CHUNK_BYTES`` and hashes it."""
+    """Reads a snapshot in chunks of at most ``CHUNK_BYTES``, and computes the snapshot's hash."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
@@ -259,7 +259,10 @@ class SnapshotReceiver:
         self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
         self._task = asyncio.get_running_loop().create_task(self._work())
         self.is_allowed: Callable[[], bool] = lambda: True
-        """A callback that returns False while the node is writing its own snapshot."""
+        """A callback that returns whether a snapshot may be received now.
+
+        The callback returns False while this node is writing a local snapshot.
+        """
 
     @property
     def is_busy(self) -> bool:
@@ -267,7 +270,7 @@ class SnapshotReceiver:
         return self._incoming is not None
 
     def take(self, src: int, kind: int, body: bytes) -> None:
-        """Queue a frame from a sender. The frame is dropped if the queue is full."""
+        """Queue a frame from the sending node, or drop the frame if the queue is full."""
         with contextlib.suppress(asyncio.QueueFull):
             self._inbox.put_nowait((src, kind, body))
 

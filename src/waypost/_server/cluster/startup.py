@@ -1,8 +1,8 @@
 """Open a node by recovering its data directory and starting its engine.
 
-A data directory belongs to one node. Its identity (cluster id, node id and name) is written once,
-and a node with a different name is rejected. If the directory has no cluster yet, the node first
-joins or bootstraps one (see ``bootstrap``).
+A data directory belongs to one node. The cluster id, node id and node name are written to the
+directory once, and a node with a different name cannot use the directory. If the directory has no
+cluster yet, the node first joins or bootstraps a cluster (see ``bootstrap``).
 """
 
 import contextlib
@@ -70,20 +70,23 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     accept_data_loss: bool = False
     """Whether to start from a damaged log by discarding its unreadable entries."""
     secret_file: str = ""
-    """The path of a file with the cluster secret, which is then stored in the data directory."""
+    """The path of a file that contains the cluster secret.
+
+    The node copies the secret into its data directory.
+    """
     must_be_secured: bool = False
     """Whether to serve clients only if the registry requires authentication.
 
-    A new registry is then secured by its first log entry.
+    If the node creates a new registry, the first log entry enables authentication.
     """
     address: str = ""
-    """The address at which peers reach the native port, or empty for a node without peers."""
+    """The address that peers use to connect to this node, or empty for a node without peers."""
     initial_cluster: dict[str, str] = {}
     """The address of each node in the initial cluster, by name (``--cluster``)."""
     seeds: tuple[str, ...] = ()
     """The addresses of existing cluster nodes to join (``--join``)."""
     invite: ConnectionString | None = None
-    """The invite that the node exchanges for the secret of the cluster that it joins."""
+    """An invite, which the node exchanges for the cluster secret when it joins a cluster."""
     follows_only: bool = False
     """Whether to remain a non-voting learner until ``waypost cluster add`` is run."""
     engine: str = "raft"
@@ -92,8 +95,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     etcd: EtcdSettings = EtcdSettings(endpoints=())
     """The etcd connection settings. If endpoints are set, the node stores all data in etcd.
 
-    A node with its own data directory leaves the endpoints empty. It receives them from the leader
-    if the cluster later switches to etcd.
+    For a node with a data directory, the endpoints are empty. If the cluster later switches to
+    etcd, the leader sends the endpoints to the node.
     """
 
 
@@ -154,7 +157,7 @@ async def _open_over_etcd(
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
 ) -> Node:
-    """Find or bootstrap the registry in etcd, and join it as a diskless node."""
+    """Start a diskless node that stores its data in etcd, creating the registry if necessary."""
     etcd = config.etcd
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
@@ -186,7 +189,7 @@ async def _open_over_etcd(
 
 
 def _nothing() -> None:
-    """Do nothing. This is the cleanup callback when the caller owns the disk."""
+    """Do nothing. This is the cleanup callback that is used if the caller provided the disk."""
 
 
 def _validate(config: NodeConfig) -> None:
@@ -208,7 +211,7 @@ def _validate(config: NodeConfig) -> None:
 def make_core(
     me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
 ) -> Core:
-    """Create the consensus core for an epoch's engine."""
+    """Create the consensus state machine for the engine that ``epoch`` specifies."""
     if epoch.engine == ALONE:
         return SoloCore(me, boot)
     kind = REPLICATED.get(epoch.engine)
@@ -269,9 +272,9 @@ def _open(
     storage = Storage(wal, snapshots, shut)
     try:
         _note_peers(disk, identity, boot)
-        # The lineage identifies the log's history. It equals the cluster id until a disaster
-        # recovery assigns a new one, so read it from the epoch. A node that has just joined has not
-        # started an epoch yet and uses the epoch that it received from its peers.
+        # The lineage is an id for the log's history. It equals the cluster id until a disaster
+        # recovery assigns a new lineage, so read the lineage from the epoch. If the node has just
+        # joined and has not started an epoch yet, use the epoch that its peers sent.
         epoch = boot.epoch or boot.left
         begun = epoch or identity.epoch
         lineage = cluster_id if begun is None else begun.lineage
@@ -362,7 +365,10 @@ def _engine(
 
 
 async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> DirectoryIdentity:
-    """Return the directory's identity, first creating it and finding the cluster if necessary."""
+    """Return the data directory's identity.
+
+    If necessary, first create the identity file, and join or bootstrap a cluster.
+    """
     identity = read_identity(disk, config.data_dir)
     if identity is None:
         nid = generate_nid()

@@ -2,8 +2,8 @@
 
 Any web server can return status 200, so the body must also be a JSON-RPC response. MCP servers
 older than version 2026-07-28 do not support ``server/discover``. For those servers, the probe calls
-``initialize`` instead. It then deletes the resulting session, because otherwise every check would
-leak one.
+``initialize`` instead. The probe then deletes the session that this call creates, because otherwise
+every probe would leak a session.
 """
 
 import re
@@ -19,11 +19,11 @@ _INITIALIZE: Final = (
     '{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",'
     '"capabilities":{},"clientInfo":{"name":"waypost","version":"1"}}}'
 )
-# The probe reads only the start of the body, which may not be valid JSON, so the body is matched
-# with regular expressions instead of being parsed.
+# The probe reads only the start of the body, and a truncated body is not valid JSON. The body is
+# therefore matched with regular expressions instead of being parsed.
 _RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities|_meta)"\s*:')
 _MCP_ERROR: Final = re.compile(r'"code"\s*:\s*-3202[02]')
-"""Errors from an MCP server that requires different headers or another protocol version."""
+"""Matches the errors that an MCP server returns for wrong headers or an unsupported version."""
 _NO_SUCH_METHOD: Final = re.compile(r'"code"\s*:\s*-32601')
 _A2A_ERROR: Final = re.compile(
     r'"code"\s*:\s*-32(001|004|602)|TASK_NOT_FOUND|UNSUPPORTED_OPERATION|INVALID_PARAMS'
@@ -34,7 +34,10 @@ _SESSION: Final = re.compile(r"[!-~]{1,1024}")
 
 
 def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeResult:
-    """Return the result for an MCP or A2A response. ``text`` summarizes the request and status."""
+    """Return the probe result for an MCP or A2A response.
+
+    ``text`` is a summary of the request and the HTTP status, for use in the check's output.
+    """
     method = check.headers.get("mcp-method")
     if check.method == "DELETE":
         return ProbeResult(
@@ -57,8 +60,9 @@ def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeR
         return ProbeResult(
             "passing", text, elsewhere=replace(check, method="DELETE", headers=headers, body="")
         )
-    # Only the current MCP version returns status 404 for an unknown method, so this response shows
-    # that the server is working even though it lacks ``server/discover``.
+    # Only servers that use the current MCP version return status 404 for an unknown method. Such a
+    # response therefore shows that the server is working, even though it does not implement
+    # ``server/discover``.
     lacks_discover = method == "server/discover" and code == 404 and _NO_SUCH_METHOD.search(body)
     if has_result or lacks_discover or (_MCP_ERROR if method else _A2A_ERROR).search(body):
         return ProbeResult("passing", text)

@@ -1,7 +1,7 @@
 """Evaluate alias checks, which mirror the health of another instance.
 
-Node checks already apply to every instance on the node. If the instance that has the alias check
-and the target instance are on the same node, the alias check therefore ignores the node checks.
+An alias check ignores the target's node checks if both instances are on the same node, because node
+checks already apply to every instance on that node.
 """
 
 import contextlib
@@ -14,7 +14,10 @@ from waypost.model import InstanceKey, validate_service
 
 
 def target_of(check: Check) -> InstanceKey:
-    """Return the service and id of an alias check's target, which may not exist."""
+    """Return the service name and instance id that an alias check refers to.
+
+    The instance does not have to exist.
+    """
     service, _, instance_id = check.target.rpartition("/")
     with contextlib.suppress(Invalid):
         service = validate_service(service)

@@ -45,8 +45,8 @@ def _factor(member: str) -> int:
 
 def owner_of(seed: int, members: Sequence[str]) -> str:
     """Return the member that runs the check with this seed, or "" if there are no members."""
-    # This is multiplicative hashing. The comparison is decided by the high bits of the product,
-    # which depend on all bits of the seed (Dietzfelbinger et al., 1997).
+    # Score the members with multiplicative hashing (Dietzfelbinger et al., 1997). The high bits of
+    # the product depend on all bits of the seed, so checks are spread evenly across the members.
     return max(members, key=lambda member: (seed * _factor(member) & _MASK, member), default="")
 
 
@@ -60,7 +60,7 @@ def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
 
 
 def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
-    """Return a copy of a loopback check that targets the instance's registered host instead."""
+    """Return a copy of a check with its loopback address replaced by the instance's host."""
     service, instance_id, _, _ = key
     record = (catalog.service(service) or {}).get(instance_id)
     if record is None:

@@ -17,12 +17,15 @@ from waypost._server.probes.probe_result import ProbeResult
 
 ALPN: Final = "h2"
 FRAME_BYTES_MAX: Final = 64 * 1024
-"""Maximum size of a frame or message. It limits memory use and exceeds HTTP/2's default of 16 KiB.
+"""The maximum size of a frame or message.
+
+The limit bounds memory use, and is well above HTTP/2's default maximum frame size of 16 KiB.
 """
 FRAMES_MAX: Final = 64
-"""The maximum number of frames read per probe, in case a server sends frames endlessly.
+"""The maximum number of frames to read per probe.
 
-A normal response has only a few frames.
+A normal response has only a few frames. The limit protects against a server that never stops
+sending frames.
 """
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

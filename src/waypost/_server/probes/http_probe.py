@@ -29,14 +29,18 @@ from waypost._server.probes.probe_result import ProbeResult
 from waypost.errors import Invalid
 
 HEAD_BYTES_MAX: Final = 16 * 1024
-"""Maximum size of the status line and headers. Common HTTP servers have similar limits."""
+"""The maximum size of the status line and headers. Common HTTP servers use similar limits."""
 PRELUDES_MAX: Final = 8
-"""Maximum number of 1xx responses, to stop an endless stream. Servers normally send one or two."""
-_RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
-"""The maximum number of bytes read from a response.
+"""The maximum number of informational (1xx) responses per request.
 
-It leaves room for the overhead of chunked encoding, but stops a server that sends endless chunk
-extensions or trailers.
+Servers normally send at most two. The limit protects against a server that never stops sending
+them.
+"""
+_RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
+"""The maximum number of bytes to read from a response.
+
+The limit leaves room for the overhead of chunked encoding, but protects against a server that sends
+endless chunk extensions or trailers.
 """
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
@@ -59,7 +63,7 @@ def request_of(check: Check) -> bytes:
         "user-agent": "Waypost health check",
         "accept": "*/*",
     }
-    if at:  # Basic authentication (RFC 7617).
+    if at:  # Send the URL's credentials with Basic authentication (RFC 7617).
         name, _, password = user.partition(":")
         pair = unquote_to_bytes(name) + b":" + unquote_to_bytes(password)
         headers["authorization"] = f"Basic {b64encode(pair).decode()}"
@@ -73,7 +77,7 @@ def request_of(check: Check) -> bytes:
 
 
 def shown(check: Check) -> str:
-    """Return the check's method and URL for its output, with any password masked."""
+    """Format the check's method and URL for display, with any password masked."""
     return f"HTTP {check.method} {_without_password(check.target)}"
 
 
@@ -94,8 +98,9 @@ class HttpResponseReader:
     def __init__(self, check: Check) -> None:
         self._check = check
         self._parser = httptools.HttpResponseParser(self)
-        # Parse leniently, because health endpoints often use handwritten HTTP code. Strict parsing
-        # exists to prevent request smuggling through proxies, and a probe forwards nothing.
+        # Parse leniently, because health endpoints often use handwritten HTTP code. This is safe,
+        # because strict parsing only protects proxies against request smuggling, and a probe is not
+        # a proxy.
         self._parser.set_dangerous_leniencies(
             lenient_headers=True, lenient_chunked_length=True, lenient_optional_cr_before_lf=True
         )
@@ -116,7 +121,8 @@ class HttpResponseReader:
             try:
                 self._parser.feed_data(part)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-                # The status code determines the result, even if a header or the body is malformed.
+                # If the status code was parsed, use it as the result, even though a header or the
+                # body is malformed.
                 return self._found() if self._code else self._failure("The response is not HTTP/1.")
             if self._preludes > PRELUDES_MAX:
                 return self._failure(
@@ -197,7 +203,7 @@ class HttpResponseReader:
 
 
 def _redirected(check: Check, code: int, location: str) -> Check | None:
-    """Return the check that follows a redirect (RFC 9110, 15.4), or None if the URL is invalid."""
+    """Return a check for the redirect's target URL (RFC 9110, 15.4), or None if it is invalid."""
     target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
     before, after = urlsplit(check.target), urlsplit(target)
     left_behind = {"host"} if urlsplit(location).netloc else set[str]()

@@ -1,8 +1,8 @@
-"""Execution of a single probe against an allowed address, including any redirects.
+"""Run a single health check probe, following redirects and connecting only to allowed addresses.
 
 Every probe opens a new connection, because a healthy target must accept new connections. A probe
 uses a few KiB of memory, finishes within its timeout and then aborts its connection. A target that
-hangs or floods the connection can therefore only delay its own probe.
+hangs or floods the connection therefore cannot delay the probes of other targets.
 """
 
 import asyncio
@@ -20,9 +20,9 @@ from waypost._server.probes.script_probe import Scripts
 from waypost._server.transport.dialer import Dialer, NotDialled
 
 REDIRECTS_MAX: Final = 10
-"""Maximum redirects per probe, to break loops.
+"""The maximum number of redirects per probe, which prevents endless redirect loops.
 
-Go's HTTP client, which Consul uses, also stops at 10.
+The value matches the limit of Go's HTTP client, which Consul uses.
 """
 
 
@@ -56,8 +56,8 @@ class Probes:
             async with asyncio.timeout(timeout_s):
                 return await self._follow(check)
         except TimeoutError:
-            # Keep the phrase "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
-            # matches it.
+            # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
+            # matches that phrase.
             return ProbeResult(
                 "critical", f"{_head(check)}: timed out after {timeout_s:g} s.", True
             )

@@ -13,14 +13,17 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     is_slow: bool = False
     """True if the probe timed out.
 
-    Critical checks that time out use a separate concurrency limit, so that they cannot delay other
-    checks.
+    Critical checks that time out are subject to a separate concurrency limit, so that they cannot
+    delay other checks.
     """
     is_refused: bool = False
     """Whether the target refused the connection, which shows that its machine is up."""
     is_forbidden: bool = False
-    """Whether this node is not allowed to connect to the target, so its health is unknown."""
+    """Whether this node is not allowed to connect to the target.
+
+    The target's health is unknown in that case.
+    """
     is_busy: bool = False
-    """Whether the probe was skipped because this node has too many connections to that machine."""
+    """Whether the probe was skipped because too many connections to the target host are open."""
     elsewhere: Check | None = None
-    """A follow-up check to run instead, such as the target of a redirect."""
+    """Another check that must be run to get the final result, for example after a redirect."""

@@ -44,13 +44,14 @@ class RosterEntry:
         self.state = state
         self.seed = seed_of(*key)
         self.follows: ServiceName = ""
-        """The target service, if this is an alias check that runs on this node."""
+        """The service that this alias check refers to, or empty unless the alias runs on this node.
+        """
         self.is_late = False
         self.is_mine = False
         self.is_proposing = False
         self.is_slow = False
         self.is_waiting = False
-        """Whether the check is waiting for a free probe slot."""
+        """Whether the check is queued because too many probes are running."""
         self.probes: set[asyncio.Task[None]] = set()
         """The running probe tasks. A second probe starts if the first one is slow to complete."""
         self.began_s = 0.0
@@ -79,7 +80,7 @@ class RosterChanges(msgspec.Struct, frozen=True):
     redefined: list[RosterEntry]
     """Checks that are new or have a new definition."""
     updated: list[RosterEntry]
-    """Checks with the same definition but a new status or output."""
+    """The checks whose status or output has changed, but whose definition has not."""
 
 
 class Roster:
@@ -94,7 +95,7 @@ class Roster:
         """Update the roster from the catalog's check table and return the changes."""
         changes = RosterChanges([], [], [])
         changed = list(checks.changed or ())
-        # This is the first scan, or the catalog was replaced, so all checks must be compared.
+        # Compare all checks if this is the first scan or if the catalog was replaced.
         if checks is not self._table:
             known = (node or (service, id_) for service, id_, node in self._of)
             changed = [*checks.instances, *checks.nodes, *known]

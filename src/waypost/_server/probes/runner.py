@@ -1,19 +1,20 @@
-"""Runs this node's share of the health checks and reports status changes.
+"""Run the health checks that are assigned to this node, and report status changes.
 
-Every node tracks all checks but runs only some of them (see ``assignment``). A result is proposed
-to the log only when enough consecutive results change the check's status (see ``schedule``).
-Results that confirm the current status, including repeated TTL reports, cause no log writes.
+Every node tracks all checks but runs only some of them (see ``assignment``). A result is written to
+the log only when enough consecutive results change the check's status (see ``schedule``). Results
+that confirm the current status, including repeated TTL reports, cause no log writes.
 
-A probe that contradicts the current status is repeated soon. If a probe is slow to complete, a
-second one starts alongside it. This way, a failure requires two failed probes but is still detected
-within the interval plus the timeout. A new target has a grace period of one interval.
+If a probe's result differs from the current status, the probe is repeated after a short delay. If a
+probe is slow to complete, a second probe starts in parallel. A failure therefore requires two
+failed probes, but is still detected within the interval plus the timeout. A new target has a grace
+period of one interval.
 
-A node that has lost contact with the quorum keeps probing but proposes nothing. Clients may be
-unable to report TTL checks during that time, so all TTLs restart when the quorum is back.
+A node that has lost contact with the quorum keeps probing but writes no results. Clients may be
+unable to report TTL checks during that time, so all TTLs restart when the node regains the quorum.
 
-The number of concurrent probes is limited, using two lanes. A critical check whose probe timed out
-moves to the second lane until its target responds. Unresponsive targets therefore only delay each
-other.
+The number of concurrent probes is limited by two separate pools, called lanes. If a critical
+check's probe times out, the check moves to the second lane until its target responds. Unresponsive
+targets therefore cannot delay the probes of healthy targets.
 """
 
 import asyncio
@@ -44,17 +45,20 @@ log = logging.getLogger("waypost.health_checks")
 TICK_S: Final = 0.25
 """How often to check which members are alive and whether this node has a quorum.
 
-The interval is much shorter than ``CONTACT_TIMEOUT_NS``, so it adds little to the detection time.
+The interval is much shorter than ``CONTACT_TIMEOUT_NS``, so polling barely delays the detection of
+a failed member.
 """
 SCAN_S_MIN: Final = 0.002
-"""The minimum delay before scanning for changed checks, so that one scan covers many changes."""
+"""The minimum delay before scanning for changed checks. The delay batches changes into one scan."""
 SCAN_SHARE: Final = 20
-"""The pause between scans as a multiple of the scan time. It limits scans to about 5% of the CPU.
+"""The pause between scans, as a multiple of the time that the last scan took.
+
+With this value, scanning uses at most about 5% of the CPU time.
 """
 CONTACT_TIMEOUT_NS: Final = 2_000_000_000
 """How long a member may be unreachable before its health checks move to other members.
 
-This spans many heartbeats, so a brief delay does not cause a reassignment.
+The timeout spans many heartbeats, so a brief network delay does not cause a reassignment.
 """
 SLOTS: Final = (2_048, 512)
 """The maximum numbers of concurrent probes for normal checks and for checks that time out.
@@ -62,11 +66,14 @@ SLOTS: Final = (2_048, 512)
 Each probe needs a socket, so both limits are reduced if the open-file limit is low.
 """
 STARTS_PER_S: Final = 1_000
-"""The rate at which newly assigned checks start, which avoids a burst of connections."""
-RETRY_S: Final = 1.0
-"""The delay before a TTL expiry or a deregistration is proposed again.
+"""The maximum number of newly assigned checks to start per second.
 
-It gives the first proposal time to commit.
+The limit prevents a burst of connections when many checks are assigned together.
+"""
+RETRY_S: Final = 1.0
+"""The delay before retrying a write that expires a TTL check or deregisters an instance.
+
+The delay gives the first attempt time to commit.
 """
 RENEW_TTL: Final = "check-heard"
 """The name of the RPC that forwards a TTL renewal to the node that runs the check.
@@ -95,7 +102,7 @@ class CheckRunner:
         """Set up the runner. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
-        self._random = Random()  # Only used for jitter.
+        self._random = Random()  # This generator is only used for jitter.
         self._loop = asyncio.get_running_loop()
         self._roster = Roster()
         self._aliases: dict[ServiceName, set[RosterEntry]] = {}
@@ -104,7 +111,7 @@ class CheckRunner:
         self._living: tuple[NodeName, ...] = (node.name,)
         first, second = (max(1, min(most, files // 8)) for most in slots)
         self._lanes = (_Lane(first), _Lane(second))
-        # All running probe tasks, including those whose check has been removed.
+        # This set holds all running probe tasks, including the tasks of removed checks.
         self._tasks: set[asyncio.Task[None]] = set()
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
@@ -114,15 +121,15 @@ class CheckRunner:
         self._reconnected_s = 0.0
         """The event loop time at which this node last regained contact with the quorum."""
         self._has_warned = False
-        """True once a skipped probe has been logged as a warning.
+        """True once a warning about a skipped probe has been logged.
 
-        Further skipped probes are logged at debug level.
+        Later skipped probes are logged at debug level.
         """
         self.probed = 0
         self.mine = 0
 
     def start(self) -> None:
-        """Start running health checks. This costs almost nothing while no checks are registered."""
+        """Start running health checks. Without checks, the runner uses almost no CPU time."""
         node = self._node
         node.observers.check_events.local_checks = self
         node.observers.check_events.listeners.append(self._changed)
@@ -175,8 +182,8 @@ class CheckRunner:
             return self._living
         peers = node.peers
         self._members = members
-        # There are no peer connections to monitor. In this mode, the engine's member list already
-        # contains only live members.
+        # If the node has no peer connections, the engine's member list contains only live members,
+        # so the list needs no filtering.
         if peers is None:
             return members or (node.name,)
         now = node.clock()
@@ -203,8 +210,8 @@ class CheckRunner:
         self._scan_duration_s = time.perf_counter() - began_s
 
     def _assign(self, entry: RosterEntry) -> None:
-        # A node-level check has no address that other nodes could probe, so it stays with its node
-        # even while that node is down.
+        # Other nodes cannot take over a node-level check, because it has no address that they could
+        # probe. Leave such a check assigned to its node, even while that node is down.
         nodes = self._members if entry.key[2] else self._living
         owner = self._best_node(entry, nodes) or owner_of(entry.seed, self._living)
         is_mine = owner == self._node.name
@@ -254,7 +261,7 @@ class CheckRunner:
     def _probe_now(self, entry: RosterEntry) -> None:
         if not entry.is_mine:
             return
-        if entry.probes or entry.is_waiting:  # The previous probe is still pending.
+        if entry.probes or entry.is_waiting:  # Don't overlap with the previous probe.
             entry.is_late = True
             return
         entry.is_late = False
@@ -315,7 +322,7 @@ class CheckRunner:
             result = ProbeResult("critical", f"The probe failed: {error}")
         self.probed += 1
         entry.is_slow = result.is_slow
-        if entry.second is not None:  # The first probe finished, so no second one is needed.
+        if entry.second is not None:  # Cancel the scheduled second probe, which is not needed.
             entry.second.cancel()
             entry.second = None
         this = asyncio.current_task()
@@ -323,9 +330,9 @@ class CheckRunner:
         entry.probes.discard(this)
         if requested is not check and (result.is_refused or result.is_forbidden):
             return
-        # The target's health is unknown if the probe was skipped because of the connection limit.
-        # The same applies if the address was blocked and the check was registered by an older
-        # version, which did not record ``registered_from``.
+        # The target's health is unknown in two cases. Either the probe was skipped because of the
+        # connection limit, or the address is blocked and the check has no ``registered_from``.
+        # Older Waypost versions did not record that field.
         is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)
         if is_unknown and entry.state.output and not entry.appears_by_s:
             self._keep_status(entry, result)
@@ -350,8 +357,8 @@ class CheckRunner:
         is_first = not state.output or entry.appears_by_s > 0
         left_s = entry.appears_by_s - self._loop.time()
         if left_s > 0 and result.status == "critical" and not is_sure:
-            # The status stays critical, but store the probe's output so that users can see the
-            # reason.
+            # The status stays critical, but store the probe's output so that users can see why the
+            # check is failing.
             if not state.output and state.status == "critical":
                 self._propose(entry, result)
             self._probe_in(entry, appears_in_s(check, left_s))
@@ -361,8 +368,8 @@ class CheckRunner:
         if is_first or is_other or (is_sure and result.status != state.status):
             self._propose(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
-            # The result contradicts the current status, so confirm it without waiting a full
-            # interval.
+            # The result differs from the current status. Probe again soon to confirm the result,
+            # instead of waiting for a full interval.
             since_s = self._loop.time() - entry.began_s
             self._probe_in(entry, max(0.0, second_s(check) - since_s))
 
@@ -378,8 +385,8 @@ class CheckRunner:
     def reported(self, keys: Mapping[CheckKey, bool]) -> None:
         """Handle checks that a log entry has just updated.
 
-        ``keys`` maps each check to True if it was registered again, or to False if a status was
-        reported for it.
+        ``keys`` maps each check to True if the check was registered again, or to False if only a
+        status was reported.
         """
         for key, is_again in keys.items():
             entry = self._roster.entries.get(key)
@@ -393,14 +400,14 @@ class CheckRunner:
                 state = self._state(entry)
                 if state is not None and state.status == "critical":
                     # The check was registered again, so the service has probably restarted and may
-                    # not be listening yet. Give it a new grace period.
+                    # not be listening yet. Start a new grace period for the check.
                     entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
                     self._probe_in(entry, 0)
 
     async def renew_ttl(self, state: CheckState) -> bool:
         """Renew a TTL check without writing to the log.
 
-        Return False if the node that runs the check could not be reached or did not renew it.
+        Return False if the node that runs the check is unreachable or rejected the renewal.
         """
         key = (state.service, state.id, state.node, state.check.id)
         if self._renew_own_ttl(key):
@@ -424,8 +431,8 @@ class CheckRunner:
             return False
         state = self._state(entry)
         if state is None or state.status == "critical" or entry.is_proposing:
-            # The check may have just expired. Its status would then have to change, which requires
-            # a log write.
+            # The check may have just expired. A renewal would then change the check's status, and
+            # that requires a log write.
             return False
         self._renew(entry)
         return True
@@ -434,13 +441,13 @@ class CheckRunner:
         entry.due_s = self._loop.time() + entry.state.check.ttl_ms / 1000
 
     def _on_ttl_timer(self, entry: RosterEntry) -> None:
-        """Expire a TTL check unless it was renewed, and reschedule its timer."""
+        """Expire a TTL check if it was not renewed in time, and reschedule the check's timer."""
         now_s = self._loop.time()
         late_s = now_s - entry.due_s
         state = self._state(entry)
         if late_s >= TICK_S and state is not None and state.status != "critical":
-            # The timer fired late, so this process was stalled and may not have read a renewal yet.
-            # Postpone the expiry.
+            # The timer fired late, which means that this process was stalled. A renewal may still
+            # be waiting to be read, so postpone the expiry.
             entry.due_s = now_s + min(late_s, RETRY_S)
         elif late_s >= 0:
             if state is not None and state.status != "critical" and not entry.is_proposing:
@@ -473,8 +480,9 @@ class CheckRunner:
         check = state.check
         may_recover_s = max(check.ttl_ms, check.interval_ms + check.timeout_ms) / 1000
         if self._loop.time() < self._reconnected_s + may_recover_s:
-            # This node regained its quorum only recently. The instance may have recovered without
-            # being able to report it, so do not deregister it yet.
+            # Don't deregister the instance yet, because this node regained its quorum only
+            # recently. The instance may have recovered during the outage, when it could not report
+            # its status.
             return
         self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
 
@@ -503,7 +511,7 @@ class CheckRunner:
 
 
 class _ProposalListener:
-    """Receives the outcome of a proposal and allows the check to propose its next result."""
+    """Waits for a check's status update to finish, and then allows the check's next update."""
 
     __slots__ = ("_entry", "_probe_in")
 

@@ -18,26 +18,33 @@ from typing import Final
 from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
 
 SECOND_SHARE: Final = 20
-"""The divisor that turns a check's interval into the delay before a confirmation probe.
+"""The ratio of a check's interval to the delay before a confirmation probe.
 
-A confirmation probe is the second probe that verifies a failure. A short delay keeps the overall
-probe rate close to the configured rate.
+A confirmation probe is a second probe that verifies a failure. Regular probes start earlier by this
+delay, so a short delay keeps the probe rate close to the configured rate.
 """
 SECOND_S_MAX: Final = 1.0
-"""The maximum delay before a failure is probed again, even if the check interval is long."""
+"""The maximum delay before a failed probe is repeated, regardless of the check's interval."""
 SOON_S: Final = 0.25
-"""Minimum delay between probes in the grace period, to avoid flooding a starting target."""
-EARLIEST: Final = 0.94
-"""Lower bound of the jitter factor for the probe period. Jitter spreads the checks over time."""
-LATEST: Final = 0.99
-"""The upper bound of the jitter factor.
+"""The minimum delay between probes during a new target's grace period.
 
-It is below 1 so that a probe still starts within the interval if its timer fires slightly late.
+The delay avoids flooding a target that is still starting.
+"""
+EARLIEST: Final = 0.94
+"""The lower bound of the random factor that is applied to the time between probes.
+
+This jitter prevents many checks from running at the same time.
+"""
+LATEST: Final = 0.99
+"""The upper bound of the random factor that is applied to the time between probes.
+
+The bound is below 1, so that a probe still starts within the interval if its timer fires slightly
+late.
 """
 
 
 def second_s(check: Check) -> float:
-    """Return the seconds between the start of a probe and a second probe that confirms it."""
+    """Return the delay in seconds from the start of a probe to its confirmation probe."""
     return min(SECOND_S_MAX, check.interval_ms / 1000 / SECOND_SHARE)
 
 
@@ -60,10 +67,10 @@ def appears_in_s(check: Check, left_s: float) -> float:
 
 
 def needs_second(state: CheckState, streak: int) -> bool:
-    """Return True if a second probe may start while the first one is still running.
+    """Return True if a second probe may start while the first probe is still running.
 
-    This is useful if the check is not critical and needs more than one failure to change its
-    status. A script check never runs twice at the same time.
+    A second probe speeds up failure detection if the check is not critical yet and needs more than
+    one failure to become critical. Script checks never run in parallel.
     """
     is_known_well = bool(state.output) and state.status != "critical"
     if state.check.kind == "script":

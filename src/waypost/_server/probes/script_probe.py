@@ -26,13 +26,16 @@ from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check, CheckStatus
 from waypost._server.probes.probe_result import ProbeResult
 
 CONCURRENCY_MAX: Final = 32
-"""Maximum number of concurrent scripts. Each one costs a process and a thread."""
+"""The maximum number of concurrent scripts. Each running script needs a process and a thread."""
 PRINTED_BYTES_MAX: Final = 1 << 20
-"""Maximum output read from a script, so that endless output cannot keep the event loop busy."""
-LINGER_S: Final = 0.5
-"""How long to wait for the output pipe to close.
+"""The maximum number of bytes to read from a script's output.
 
-It is short because child processes may keep the pipe open indefinitely.
+The limit prevents a script with endless output from keeping the event loop busy.
+"""
+LINGER_S: Final = 0.5
+"""How long to wait for a script's output pipe to close.
+
+The script's child processes may keep the pipe open indefinitely, so the timeout is short.
 """
 _STATUSES: Final[dict[int, CheckStatus]] = {0: "passing", 1: "warning"}
 
@@ -52,8 +55,8 @@ class Scripts:
 
 
 def _started(check: Check) -> "subprocess.Popen[bytes]":
-    # Avoid asyncio's subprocess API. With uvloop it forks, which blocks the loop for 40 ms in a 2
-    # GiB process. Popen uses vfork, which takes a third of a millisecond.
+    # Don't use asyncio's subprocess API. With uvloop, that API calls fork, which blocks the event
+    # loop for 40 ms in a 2 GiB process. Popen uses vfork, which takes about 0.3 ms.
     return subprocess.Popen(
         check.args,
         bufsize=0,
@@ -66,7 +69,7 @@ def _started(check: Check) -> "subprocess.Popen[bytes]":
 
 
 async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
-    """Collect a script's output until it exits or times out, and return the result."""
+    """Collect output until the script exits or times out, and return the probe result."""
     name, timeout_s = check.args[0], check.probe_timeout_ms / 1000
     ended, output = _end_of(process), _Output()
     try:
@@ -78,8 +81,8 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
             await asyncio.wait((output.is_over,), timeout=LINGER_S)
         code = process.returncode
     finally:
-        # The process has not been reaped yet, so its PID cannot have been reused and is safe to
-        # kill.
+        # Killing the process is safe here, because its PID cannot be reused until the process has
+        # been reaped.
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

@@ -1,7 +1,7 @@
 """Split long-running work into chunks, so that the event loop can serve other requests.
 
-The catalog may change between chunks. A long response therefore reports the revision at which it
-started, and all of its data is at least that recent.
+The catalog may change between chunks. A long response therefore reports the catalog revision from
+when the response was started. All data in the response is at least as recent as that revision.
 """
 
 import asyncio
@@ -13,12 +13,13 @@ from typing import Any, Final, TypeVar
 TIME_SLICE_S: Final = 0.002
 """How long a task may run before it yields to the event loop.
 
-This is measured in CPU time, so a short response is never split just because the machine is busy.
+The time slice is measured in CPU time, so a busy machine does not cause short responses to be
+split.
 """
 CHUNK_BYTES: Final = 65_536
 """The target size of a response chunk. It matches asyncio's default write buffer limit."""
 _SORTED_AT_ONCE: Final = 4_096
-"""The number of items that are sorted in one step, which takes about ``TIME_SLICE_S``."""
+"""The number of items to sort at a time. Sorting this many items takes about ``TIME_SLICE_S``."""
 _T = TypeVar("_T")
 
 

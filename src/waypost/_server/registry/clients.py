@@ -1,4 +1,4 @@
-"""Count a node's native connections and move clients to other nodes."""
+"""Count a node's native-protocol connections, and redirect clients to other nodes."""
 
 from collections.abc import Callable
 from typing import Final
@@ -25,11 +25,11 @@ class Clients:
         self._rebalanced_ns = now_ns
 
     def connected(self) -> None:
-        """Count a new native connection."""
+        """Increment the connection count after a native-protocol connection has opened."""
         self.connections += 1
 
     def disconnected(self) -> None:
-        """Stop counting a native connection."""
+        """Decrement the connection count after a native-protocol connection has closed."""
         self.connections -= 1
 
     def move_all(self) -> None:

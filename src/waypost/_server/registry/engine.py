@@ -30,13 +30,13 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     writable: bool
     members: tuple[str, ...]
     addresses: tuple[str, ...] = ()
-    """The native addresses of the members, or empty for a node without peers."""
+    """The members' native-protocol addresses, or an empty tuple if the node has no peers."""
     released: bool = True
     """Whether a majority of the members has stored all entries of the previous epochs."""
 
 
 class Sink(Protocol):
-    """The callbacks through which an engine notifies its node."""
+    """The callbacks that a log engine uses to notify the node."""
 
     def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply the entry at ``index``.
@@ -75,11 +75,11 @@ class Sink(Protocol):
         ...
 
     def dump(self) -> tuple[int, Iterator[bytes]]:
-        """Return the current revision and the encoded state in small chunks."""
+        """Return the current revision and an iterator over the chunks of the encoded catalog."""
         ...
 
     def load(self, chunks: Iterator[bytes]) -> Catalog:
-        """Decode a snapshot into a catalog. This is called on another thread."""
+        """Decode a snapshot into a catalog. The engine calls this method on a worker thread."""
         ...
 
     def restored(self, catalog: Catalog) -> None:
@@ -100,7 +100,7 @@ class OrderedLog(Protocol):
 
     @property
     def can_append(self) -> bool:
-        """Whether this node may append. If not, it forwards its writes to the leader."""
+        """Whether this node may append to the log. If not, writes are forwarded to the leader."""
         ...
 
     @property
@@ -109,7 +109,7 @@ class OrderedLog(Protocol):
         ...
 
     def append(self, payload: bytes, request_id: int) -> None:
-        """Propose one entry."""
+        """Propose a new log entry."""
         ...
 
     def barrier(self, request_id: int) -> None:
@@ -127,7 +127,8 @@ class Engine(OrderedLog, Protocol):
     def fresh_ns(self) -> int:
         """The last time at which this node was known to have applied all committed entries.
 
-        The value is ``FOREVER`` if the node is always current, and 0 if it has never caught up.
+        The value is ``FOREVER`` if the node is always up to date, and 0 if the node has never
+        caught up.
         """
         ...
 

@@ -11,16 +11,20 @@ from waypost._server.registry.reads.linearizable import LinearizableReads
 from waypost.errors import CutOff, ReadOnly, Unavailable
 
 AGE_UNKNOWN_MS: Final = 2**53 - 1
-"""The age reported for data that was never confirmed. It is the largest safe integer in JSON."""
-CUT_OFF_MS: Final = 2_000
-"""A node without a quorum for this long is considered cut off.
+"""The data age that a node reports if it has never caught up with the cluster.
 
-The limit is long enough to outlast a normal election.
+The value is the largest integer that JSON parsers can represent exactly.
+"""
+CUT_OFF_MS: Final = 2_000
+"""The time without a quorum after which a node is considered cut off from the cluster.
+
+The value is longer than a normal election takes.
 """
 MAJORITY_WAIT_S: Final = 0.5
 """How long to wait for a quorum before raising ``CutOff``.
 
-A node that was only paused can use this time to process the peer messages that have queued up.
+If the process was merely paused, this delay lets the node read the queued peer messages and regain
+its quorum.
 """
 
 
@@ -35,14 +39,14 @@ class Freshness:
         self.reads = LinearizableReads(self._start_read, asyncio.get_running_loop())
 
     def start(self, engine: Engine) -> None:
-        """Start tracking the engine once the node has started."""
+        """Attach the log engine. The node calls this method when it starts."""
         self._engine = engine
 
     def tick(self, now_ns: int) -> None:
-        """Record the current time as the last time at which a single-node cluster was up to date.
+        """Update the last up-to-date timestamp if this node has no peers.
 
-        A node without peers is always up to date. The timestamp is needed to compute the age of its
-        data once other nodes join.
+        A node without peers is always up to date. The timestamp is still needed, to compute the age
+        of the node's data after other nodes join.
         """
         if self._engine is not None and self._engine.fresh_ns == FOREVER:
             self._fresh_ns = now_ns

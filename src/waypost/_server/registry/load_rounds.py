@@ -1,10 +1,11 @@
-"""Collect load reports from providers and publish instance weights to consumers in rounds.
+"""Collect load reports from providers, and periodically publish instance weights to consumers.
 
-Load is not written to the log, because it is outdated within a second. Each node relays its
-clients' reports to its peers and computes the weights for its own watchers.
+Load reports are not written to the log, because they are outdated within a second. Each node relays
+its clients' reports to its peers and computes the weights for its own watchers.
 
-Rounds get longer as their work grows, and providers are instructed to report at most once per
-round. Load reporting therefore uses a bounded share of the node's CPU, and none without reports.
+One cycle of collecting reports and publishing weights is called a round. The more work a round
+takes, the longer it lasts, and providers report at most once per round. Load reporting therefore
+uses a bounded share of the node's CPU time, and no CPU time if there are no reports.
 """
 
 import asyncio
@@ -18,30 +19,40 @@ from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 
 FRAMES_PER_S: Final = 5_000
-"""The work budget in frames per second.
+"""The maximum rate of load reporting work, in protocol frames per second.
 
-Rounds are lengthened so that load reporting leaves most of the node's capacity to requests.
+If the work would exceed this rate, the node publishes weights less often. Most of the node's
+capacity therefore remains available for client requests.
 """
 ROUND_S_MAX: Final = 10.0
-"""The maximum length of a round, because older weights no longer reflect the actual load."""
+"""The maximum interval between weight updates.
+
+Weights that are older than this interval no longer reflect the current load on the instances.
+"""
 _INSTANCES_PER_FRAME: Final = 10
-"""The number of instances that count as one frame in the work budget.
+"""The number of instances that count as one frame toward ``FRAMES_PER_S``.
 
 Computing the weights of this many instances takes about as long as sending one frame.
 """
 _BYTES_PER_FRAME: Final = 8_192
-"""The payload size that is charged as one additional frame, because large frames cost more."""
+"""The number of payload bytes that count as one extra frame toward ``FRAMES_PER_S``.
+
+Large frames take longer to send than small frames.
+"""
 _RELAYED_MAX: Final = 1_000
-"""The maximum number of reports per message to peers, which keeps these messages small."""
+"""The maximum number of load reports in one peer message. The limit keeps the messages small."""
 _NUMBER_MAX: Final = 1e9
-"""The upper bound for reported values. It exceeds any real load and keeps sums finite."""
+"""The maximum value of a number in a load report.
+
+The limit is far above any realistic value, and prevents sums from overflowing to infinity.
+"""
 
 Listener = Callable[[bytes], None]
 """A callback that receives the encoded weights of a service."""
 
 
 class LoadRounds:
-    """One node's view of the load on all services."""
+    """Collects the load reports of all services on one node, and publishes instance weights."""
 
     def __init__(self) -> None:
         self.round_s = REPORT_S
@@ -79,8 +90,9 @@ class LoadRounds:
 
     def add(self, load: LoadReport) -> None:
         """Record a report that has already been validated."""
-        # The number of reporters determines the length of a round. Count at most 64 processes per
-        # instance, so that a client cannot lengthen the rounds by inventing process ids.
+        # The more processes report, the less often weights are published. Count at most 64
+        # processes per instance, so that a client cannot delay the updates by sending fake process
+        # ids.
         self._reporters.add((load.id, load.process % 64))
         if load.service in self._listeners:
             self._services[load.service].add(load)
@@ -111,7 +123,7 @@ class LoadRounds:
     def _publish(self, service: ServiceName) -> float:
         """Send a service's weights to its listeners, and return the cost in frames.
 
-        Nothing is sent if all instances have the same weight and also did in the previous round.
+        Nothing is sent if the weights are uniform now and were also uniform in the previous update.
         """
         reports = self._services[service]
         weights, frames = reports.take(), len(reports) / _INSTANCES_PER_FRAME

@@ -98,7 +98,7 @@ class Node:
         self.keys = keys or NodeKeys("", name)
         self.connection_tracker = ConnectionTracker(self, self.settings.limits)
         self.ports: dict[str, int] = {}
-        """The ports of the open "http" and "https" listeners, which the status reports."""
+        """The port numbers of the open "http" and "https" listeners, for the status report."""
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
@@ -107,8 +107,7 @@ class Node:
         self.is_expirer = False
         """True if this node was elected to expire sessions when the log is stored in etcd.
 
-        With etcd there is no leader among the nodes, so one elected node takes over the leader's
-        duties.
+        With etcd, the Waypost nodes have no consensus leader, so they elect one node for this task.
         """
 
     # Start and stop
@@ -116,7 +115,7 @@ class Node:
     def start(
         self, engine: Engine, *, waits_until_secured: bool = False, bootstraps_secured: bool = False
     ) -> None:
-        """Start serving from an engine, and grant each of this node's sessions a full lease."""
+        """Attach the log engine, start serving, and restart the leases of this node's sessions."""
         self._engine = engine
         self.startup = Startup(self.startup.started_ns, waits_until_secured, bootstraps_secured)
         self.freshness.start(engine)
@@ -127,7 +126,7 @@ class Node:
     def attach_peers(self, peers: PeerNodes) -> None:
         """Set the interface to the other nodes.
 
-        It cannot be passed to the constructor, because it needs a reference to this node.
+        ``peers`` cannot be a constructor argument, because creating it requires this node to exist.
         """
         self.peers = peers
 
@@ -149,9 +148,9 @@ class Node:
             self._liveness.leads(self.clock())
 
     async def hand_over(self) -> None:
-        """Transfer leadership before a planned stop, so that the cluster needs no election.
+        """Transfer leadership before a planned shutdown, so that the cluster needs no election.
 
-        The node also stops reporting itself as ready, so no more clients are sent to it.
+        The node also starts to fail readiness checks, so that no new clients are routed to it.
         """
         self._is_leaving = True
         if self.peers is not None:
@@ -159,7 +158,7 @@ class Node:
                 await self.peers.hand_over()
 
     async def stop(self) -> None:
-        """Reject new requests, finish the appended writes, and close the log."""
+        """Reject new requests, wait for the writes that are in progress, and close the log."""
         self.is_stopping = True
         self.load_rounds.close()
         self.ticker.stop()
@@ -262,13 +261,13 @@ class Node:
 
     @property
     def operator_keys(self) -> list[bytes]:
-        """The keys that verify operator tokens. The first key also signs new tokens."""
+        """The keys that verify operator tokens. The first key is also used to sign new tokens."""
         return self.keys.operator_keys
 
     def left_ms(self, until_ms: int) -> int:
-        """Return the milliseconds left until a deadline in cluster time, but at least 1.
+        """Return the milliseconds until a deadline in cluster time, or 0 if ``until_ms`` is 0.
 
-        A deadline of 0 means that there is no deadline, and the result is then 0.
+        If there is a deadline, the result is at least 1, even if the deadline has passed.
         """
         return until_ms and max(1, until_ms - self.writes.cluster_ms(self.clock()))
 
@@ -303,10 +302,11 @@ class Node:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node has lost contact with a quorum. All APIs use this one definition.
+        """Whether this node has lost contact with a quorum.
 
-        A node that is cut off confirms no renewals, because the other nodes may have expired the
-        lease. It also expires no leases, because clients cannot renew them without a quorum.
+        A cut-off node rejects lease renewals, because the other nodes may already have expired the
+        lease. A cut-off node also does not expire leases, because its clients have no way to renew
+        them.
         """
         return self.age_ms > CUT_OFF_MS
 
@@ -316,7 +316,7 @@ class Node:
 
     @property
     def is_blank(self) -> bool:
-        """Whether this node is empty and does not know yet if the cluster has any data."""
+        """True if this node has an empty catalog and has never caught up with the cluster."""
         return self.catalog.revision == 0 and self.age_ms == AGE_UNKNOWN_MS
 
     # Liveness
@@ -340,7 +340,7 @@ class Node:
         )
 
     def owned(self, session: str) -> OwnedSession | None:
-        """Return the session if this node still owns it and it is not expiring, otherwise None."""
+        """Return a session that this node owns, or None if the session has moved or is expiring."""
         held, known = self.sessions.find(session), self.catalog.sessions.find(session)
         if held is None or known is None or known.attachment != held.attachment:
             return None
@@ -419,7 +419,7 @@ class Node:
 
     @property
     def engine(self) -> Engine:
-        """The node's engine. Accessing it before the node has started raises ``ReadOnly``."""
+        """The node's log engine. Raises ``ReadOnly`` if the node has not started yet."""
         if self._engine is None:
             raise ReadOnly("The node is starting. Try again in a moment.")
         return self._engine

@@ -14,7 +14,7 @@ from waypost.model import Revision, ServiceName
 BOOKMARK_NS: Final = 10_000_000_000
 """How often the current revision is sent to idle watchers.
 
-A watcher that knows a recent revision can resume after a reconnect without a full snapshot.
+With a recent revision, a watcher can resume after a reconnect without downloading a full snapshot.
 """
 
 
@@ -28,11 +28,11 @@ class Observers:
         self.check_events = CheckEvents()
         self.consumers = Consumers()
         self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
-        """Called with the services that changed, before their watchers are notified."""
+        """Callbacks that receive the names of changed services before the watchers are notified."""
         self._bookmarked_ns = now_ns
 
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
-        """Publish the changes of one entry."""
+        """Notify the caches, watchers and waiting requests of the changes in one log entry."""
         if applied.changed:
             self.responses.forget(applied.changed)
             for listener in self.on_services_changed:

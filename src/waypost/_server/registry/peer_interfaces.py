@@ -74,12 +74,13 @@ class PeerNodes(Protocol):
         """Wait until all watchers of a service on the other nodes have applied ``revision``.
 
         Returns:
-            The number of watchers, and how many of them had not confirmed by the deadline.
+            The total number of watchers, and the number that did not acknowledge the revision in
+            time.
         """
         ...
 
     async def call_owner(self, name: str, session: str) -> None:
-        """Renew a session on the node that owns it."""
+        """Forward a session renewal to the node that owns the session."""
         ...
 
     async def call(self, name: str, method: str, body: bytes) -> bytes:
@@ -91,7 +92,7 @@ class PeerNodes(Protocol):
         ...
 
     def members(self) -> list[MemberView]:
-        """Return the members and learners from this node's local state."""
+        """Return the members and learners of the cluster without contacting other nodes."""
         ...
 
     def last_contact_ns(self, name: str) -> int:
@@ -100,7 +101,7 @@ class PeerNodes(Protocol):
 
     @property
     def are_reachable(self) -> bool:
-        """Whether another node is available for this node's clients."""
+        """Return True if another node is reachable, so that clients can be redirected to it."""
         ...
 
     def share_clients(self, own: int) -> list[str]:

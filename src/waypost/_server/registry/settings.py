@@ -9,7 +9,7 @@ from waypost._server.registry.auth.limits import Limits
 KEYS_BYTES_MAX: Final = 256 << 20
 """The default size limit of the key-value store.
 
-Every node holds the whole store in memory and in each snapshot.
+A limit is needed because every node holds the whole store in memory and writes it to each snapshot.
 """
 
 
@@ -19,12 +19,13 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str = ""
     """The data directory, or empty for an in-memory node. ``open_node`` sets this field."""
     address: str = ""
-    """The ``host:port`` at which other machines reach the native port, or empty if unknown."""
+    """The ``host:port`` that other machines use to connect to this node, or empty if unknown."""
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The size limit of the key-value store."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
     has_users_certificate: bool = False
-    """Whether the TLS listeners use the operator's certificate instead of the registry's."""
+    """Whether the TLS listeners use an operator-provided certificate instead of the built-in one.
+    """
     limits: Limits = msgspec.field(default_factory=Limits)
     """The per-identity limits."""

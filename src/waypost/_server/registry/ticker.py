@@ -8,14 +8,15 @@ from typing import Final
 log = logging.getLogger("waypost.server")
 
 TICK_S: Final = 0.05
-"""The tick interval, which is the resolution of lease expiry.
+"""The tick interval, which determines how precisely leases expire.
 
-It is small compared with the shortest lease, and still cheap on an idle node.
+The interval is much shorter than the shortest lease, but long enough that an idle node uses little
+CPU time.
 """
 STALL_S: Final = 0.5
 """The delay after which a late tick counts as a stall of the event loop.
 
-The node cannot receive renewals during a stall, so it extends all leases afterward.
+The node cannot receive renewals during a stall, so all leases are extended after the stall.
 """
 
 

@@ -18,7 +18,7 @@ class Timers(Protocol):
         ...
 
     def call_soon(self, what: Callable[[], None], /) -> object:
-        """Schedule a callback to run after the current one."""
+        """Schedule a callback to run as soon as the current callback has returned."""
         ...
 
     def call_later(self, delay_s: float, what: Callable[[], None], /) -> Timer:

@@ -15,21 +15,25 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
 
 REQUESTS_MAX: Final = 8
-"""Maximum concurrent requests to a registry, excluding watches, so that a sync cannot overload it.
+"""The maximum number of concurrent requests to a registry, not counting watches.
+
+The limit prevents a sync from overloading the registry.
 """
 TIMEOUT_S: Final = 30.0
-"""Timeout for a request to a registry. It must exceed the wait time of Consul's blocking queries.
+"""The timeout for a request to a registry.
+
+The timeout must be longer than the wait time of Consul's blocking queries.
 """
 _UNREADABLE_MAX: Final = 1_000
 """The maximum number of malformed entries to track.
 
-This limits memory use when a watched key prefix contains a lot of unrelated data.
+The limit bounds memory use when a watched key prefix contains a lot of unrelated data.
 """
 _T = TypeVar("_T")
 
 
 class Backend(ABC):
-    """A connection to a registry and a live view of its instances."""
+    """A connection to a registry, with a continuously updated copy of the registry's instances."""
 
     lag_s = 3.0
 
@@ -42,11 +46,11 @@ class Backend(ABC):
         self.is_current = False
         """Whether ``services`` is complete and up to date."""
         self.copies_from: str | None = None
-        """The name of the source registry while a sync is writing to this backend."""
+        """The name of the source registry if this backend is a sync's target, otherwise None."""
         self.attempts = 0
         """The number of times ``follow`` has failed.
 
-        It is used to rotate through the server addresses.
+        Backends use this count to try a different server address on each attempt.
         """
         self.unreadable: dict[str, str] = {}
         """The parse error for each entry that is not a valid instance, keyed by the entry's name.
@@ -111,8 +115,8 @@ class Backend(ABC):
 class _Reading(msgspec.Struct, gc=False):
     """The context manager that ``Backend.reading`` returns.
 
-    It is created once per entry, so it is written as a class to avoid the overhead of
-    ``@contextmanager``.
+    One is created for every entry, so this is a class instead of a slower ``@contextmanager``
+    function.
     """
 
     unreadable: dict[str, str]
@@ -134,11 +138,11 @@ class SingleWrites(Backend):
 
     @abstractmethod
     async def put(self, copy: BackendEntry) -> None:
-        """Add or replace a synced instance. Raise ``Rejected`` if the registry rejects it."""
+        """Add or replace a synced instance. Raise ``Rejected`` if the write is rejected."""
 
     @abstractmethod
     async def delete(self, entry: BackendEntry) -> None:
-        """Remove a synced instance if it exists. Raise ``Rejected`` if the registry refuses."""
+        """Remove a synced instance if it exists. Raise ``Rejected`` if the request is rejected."""
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         refusals = [""] * len(steps)
@@ -155,7 +159,10 @@ class SingleWrites(Backend):
 
 
 async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]]) -> None:
-    """Run ``work`` on every item, ``REQUESTS_MAX`` at a time. Any failure cancels the rest."""
+    """Call ``work`` for every item, with at most ``REQUESTS_MAX`` concurrent calls.
+
+    If any call fails, the remaining calls are canceled.
+    """
     left = iter(list(items))
 
     async def worker() -> None:
@@ -168,7 +175,7 @@ async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]])
 
 
 def open_backend(location: Location) -> Backend:
-    """Create the backend for a location without connecting to it."""
+    """Create the backend for a registry URL, without connecting to the registry."""
     backend_type = location.backend_type
     try:
         module = importlib.import_module(f"waypost._server.sync.backends.{backend_type}")

@@ -10,22 +10,27 @@ from collections import deque
 from typing import Final
 
 WINDOW_S: Final = 30.0
-"""The period over which disappeared instances are counted.
+"""The time window in which disappeared instances are counted.
 
-After a network failure, leases expire gradually instead of all at the same time.
+The window is long because, after a network failure, leases expire gradually instead of all at the
+same time.
 """
 MANY: Final = 10
 """The minimum number of removed instances that counts as a mass disappearance.
 
-This lets a small deployment scale down without triggering the protection.
+With this minimum, a small deployment can scale down without the sync delaying the deletions.
 """
 SEVERAL: Final = 5
-"""Deletions are delayed if at least this many instances disappear within ``DOUBT_S``.
+"""The number of instances that must disappear within ``DOUBT_S`` for deletions to be delayed.
 
-Smaller numbers are common in normal operation.
+It is common for fewer instances to disappear together in normal operation.
 """
 DOUBT_S: Final = 2.0
-"""How long deletions are delayed after ``SEVERAL`` instances disappear, in case more follow."""
+"""How long deletions are delayed after ``SEVERAL`` instances have disappeared.
+
+The delay lets the sync see whether more instances disappear, which would suggest a registry
+failure.
+"""
 
 
 class Disappearances:
@@ -48,8 +53,9 @@ class Disappearances:
     def is_mass(self, now_s: float, *, after_outage: bool) -> bool:
         """Return True if enough instances disappeared recently to suggest a registry failure.
 
-        This is the case if many instances disappeared and they outnumber the remaining ones, or if
-        several instances disappeared together and none remain.
+        A failure is assumed if many instances disappeared and they outnumber the remaining
+        instances. A failure is also assumed if several instances disappeared together and none
+        remain.
         """
         left = self._counts[0]
         lost = self._lost_since(now_s - WINDOW_S)

@@ -42,14 +42,17 @@ _NOT_IN_ID: Final = re.compile(r"^[^A-Za-z0-9]|[^A-Za-z0-9._:@-]")
 
 
 class BackendEntry(msgspec.Struct, frozen=True, gc=False):
-    """An instance as stored in one registry. Its fields may exceed Waypost's size limits."""
+    """A service instance as stored in one registry.
+
+    The fields are not validated and may exceed Waypost's size limits.
+    """
 
     key: str
-    """The key that identifies the instance within its service in that registry."""
+    """The key that identifies the instance within its service, in the registry that stores it."""
     instance: Instance
     health: Health = "passing"
     spelling: str = ""
-    """The registry's exact spelling of the service name, if it allows several spellings."""
+    """The service name exactly as the registry stores it, if several spellings are possible."""
 
     @property
     def path(self) -> list[str]:
@@ -82,17 +85,16 @@ def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
 
     ``spelling`` is the target registry's spelling of the service name.
 
-    The copy needs a new id because a provider that migrates to the target registry keeps the
-    original id. If the ids were equal, a delayed write by the sync could overwrite or delete the
-    provider's new registration.
+    A provider that migrates to the target registry keeps its original id. If the copy also used
+    that id, a delayed write by the sync could overwrite or delete the provider's new registration.
     """
     instance = entry.instance
     copy_id = f"{instance.id}@{source}"
     if len(copy_id) > ID_CHARS_MAX or _NOT_IN_ID.search(copy_id):
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
-    # Remove the notes, because they contain the id and node of the source instance, which do not
-    # apply to the copy.
+    # Remove the ``NOTES_KEY`` metadata. It contains the id and node of the source instance, which
+    # would be wrong for the synced instance.
     meta.pop(NOTES_KEY, None)
     return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
 
@@ -155,7 +157,7 @@ def address_of(instance: Instance) -> str:
 def split_address(address: str) -> tuple[str, int]:
     try:
         return parse_host_port(address)
-    # Leave the text out of the error message. It comes from a key-value store and could be a
-    # secret.
+    # Do not include the address in the error message. The value comes from a key-value store and
+    # could be a secret.
     except ValueError:
         raise Invalid("The address is not in host:port format.") from None

@@ -1,4 +1,4 @@
-"""Connection handling, error mapping and poll pacing for backends with an HTTP API."""
+"""Shared code for sync backends that use HTTP: connections, error handling and polling."""
 
 import asyncio
 import time
@@ -14,7 +14,10 @@ from waypost._server.sync.entries import BackendEntry
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 POLL_S: Final = 0.5
-"""Minimum pause between polls, which balances sync latency against load on the registry."""
+"""The minimum pause between polls.
+
+A shorter pause would sync changes sooner, but would send more requests to the registry.
+"""
 _PAUSES_PER_READ: Final = 3
 """The pause between polls, as a multiple of the time that the last poll took.
 
@@ -61,8 +64,8 @@ class HttpBackend(SingleWrites):
         async def renew_present(place: tuple[str, str]) -> None:
             entry = self.services.get(place[0], {}).get(place[1])
             if entry is not None and entry.source == self.copies_from:
-                # A rejection means that the instance no longer exists. The next poll detects that,
-                # so the error can be ignored.
+                # Ignore a rejected renewal, which means that the instance no longer exists. The
+                # next poll detects the missing instance.
                 with suppress(Rejected):
                     await renew(entry)
 
@@ -86,7 +89,7 @@ def refusal(method: str, path: str, status: int, body: bytes | bytearray) -> Way
 
 
 async def paced(read: Callable[[], Awaitable[object]]) -> None:
-    """Call ``read`` once, then sleep in proportion to the time that it took."""
+    """Call ``read`` once, and then sleep for a time that is proportional to the call's duration."""
     began_s = time.monotonic()
     await read()
     await asyncio.sleep(min(max(POLL_S, _PAUSES_PER_READ * (time.monotonic() - began_s)), 10))

@@ -23,7 +23,10 @@ BACKENDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "waypost": (8300, ()),
     "zookeeper": (2181, (*_ACCESS, "layout")),
 }
-"""The default port of each backend, and its URL options other than ``name`` and ``token-file``."""
+"""The default port and the backend-specific URL options of each backend.
+
+All backends also accept the ``name`` and ``token-file`` options.
+"""
 _SCOPE: Final = {
     "dc": "",
     "namespace": "public",
@@ -32,7 +35,7 @@ _SCOPE: Final = {
     "layout": "grpc",
     "port": "",
 }
-"""The options that select which instances a sync sees, and their defaults."""
+"""The URL options that select which instances are synced, with their default values."""
 _URL: Final = re.compile(r"(\w+)://([^/?]*)([^?]*)\??(.*)")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 
@@ -40,14 +43,16 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 class Location(msgspec.Struct, frozen=True):
     backend_type: str
     addresses: tuple[str, ...]
-    """The ``host:port`` of each server. Empty if the addresses come from a file or the environment.
+    """The ``host:port`` of each server.
+
+    The tuple is empty if the addresses come from a file or the environment.
     """
     path: str
     options: dict[str, str]
 
     @property
     def name(self) -> str:
-        """The name that identifies this registry in the metadata of instances synced from it."""
+        """The registry's name, which is recorded in the metadata of synced instances."""
         parts = [self.backend_type, min(self.addresses, default=""), self.path.strip("/")]
         scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
         # A ZooKeeper path can have only one layout, so the layout is not needed to make the name
@@ -70,7 +75,7 @@ class Location(msgspec.Struct, frozen=True):
         return tuple(f"{'https' if self.has_tls else 'http'}://{each}" for each in self.addresses)
 
     def token(self) -> str:
-        """Read the token file. It is not cached, so the token can be rotated without a restart."""
+        """Read the token file. The token is not cached, so it can be rotated without a restart."""
         if "token-file" not in self.options:
             return ""
         file = self.options["token-file"]
@@ -103,7 +108,10 @@ class Location(msgspec.Struct, frozen=True):
         return context
 
     def layout(self, *layouts: str) -> str:
-        """Return the ``layout`` option, validated against ``layouts``. The first is the default."""
+        """Return the ``layout`` option, which must be one of ``layouts``.
+
+        If the option is not set, return the first item of ``layouts``.
+        """
         layout = self.options.get("layout", layouts[0])
         if layout not in layouts:
             raise Invalid(f"Unknown layout: {none_of(layout, layouts)}", field="layout")

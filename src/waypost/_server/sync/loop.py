@@ -23,22 +23,29 @@ from waypost.model import NACOS_NAME_KEY, ServiceName, dotted_name
 log = logging.getLogger("waypost.sync")
 
 RECONNECT_S: Final = 0.5
-"""Initial delay before a reconnect or a write retry. It is short because most failures are brief.
+"""The initial delay before reconnecting or retrying a write.
+
+Most failures are brief, so the first retry comes quickly.
 """
 RECONNECT_S_MAX: Final = 5.0
-"""Maximum reconnect delay, so that syncing resumes soon after a long outage."""
+"""The maximum delay before reconnecting. The limit lets syncing resume soon after a long outage."""
 GATHER_S: Final = 0.02
 """The delay before comparing the registries, so that a burst of changes is handled as one batch."""
 TICK_S: Final = 0.5
 """How often to check whether a pending retry or a delayed deletion is due.
 
-The interval is much shorter than those delays, so it adds little to them.
+The interval is much shorter than the retry and deletion delays, so it adds little latency.
 """
 PROGRESS_S: Final = 5.0
-"""The interval between progress messages during a long sync. It keeps them from flooding the log.
+"""The interval between progress messages during a long sync.
+
+A shorter interval would flood the log.
 """
 WARNING_CHARS_MAX: Final = 600
-"""Maximum length of a warning, which may quote arbitrary data from a registry."""
+"""The maximum length of a warning.
+
+Warnings are truncated because they may quote arbitrarily long data from a registry.
+"""
 STEPS_PER_WRITE: Final = 2_000
 """The maximum number of changes per ``Backend.write`` call. Progress is reported between calls."""
 _T = TypeVar("_T")
@@ -68,10 +75,9 @@ class Sync:
         self._warnings: dict[tuple[str, Backend], str] = {}
         self._writes: dict[Backend, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
-        """Called with all current warnings whenever they change."""
+        """A callback that receives all current warnings whenever the warnings change."""
         self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
-        """Called with the source and target after the initial sync in that direction has finished.
-        """
+        """A callback that receives the source and target once their initial sync has finished."""
 
     async def run(self) -> None:
         """Keep the registries in sync until the task is canceled."""
@@ -99,7 +105,7 @@ class Sync:
         return found
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
-        """Remove the instances that ``run`` wrote. The source registry does not have to exist."""
+        """Remove all instances that this sync has written to the target registry."""
         done: list[tuple[Backend, SyncStep]] = []
         for source, target in self._directions:
             if not source.is_named:
@@ -125,7 +131,7 @@ class Sync:
         return [name for name in names if not self._patterns or self._is_chosen(name)]
 
     def _is_chosen(self, name: ServiceName) -> bool:
-        """Return True if a pattern matches the service name or its Nacos or Dubbo name."""
+        """Return True if a pattern matches the service's Waypost, Nacos or Dubbo name."""
         if name not in self._matches:
             entries = (
                 e for backend in self._backends for e in backend.services.get(name, {}).values()
@@ -152,7 +158,7 @@ class Sync:
         while True:
             try:
                 await _in_own_task(backend.follow())
-            # Catch everything, because each client library raises its own exception types.
+            # Catch all exceptions, because each client library raises different exception types.
             except Exception as error:
                 log.debug("The connection to %s failed.", backend.name, exc_info=True)
                 self._warn(
@@ -264,7 +270,10 @@ class Sync:
         self._warn("unreadable", backend, why and text)
 
     def _warn(self, topic: str, backend: Backend, text: str) -> None:
-        """Set the warning for a topic and log it if it has changed. An empty text clears it."""
+        """Set the warning for a topic, and log the warning if it has changed.
+
+        An empty ``text`` clears the warning.
+        """
         before, text = self._warnings.pop((topic, backend), ""), text[:WARNING_CHARS_MAX]
         if text:
             self._warnings[topic, backend] = text
@@ -311,9 +320,10 @@ async def _apply_steps(
 
 @asynccontextmanager
 async def connected(backend: Backend) -> AsyncGenerator[None]:
-    """Keep a backend connected for the duration of the block.
+    """Keep a backend connected for the duration of the ``async with`` block.
 
-    The block starts after the initial read. Each server is tried once before an error is raised.
+    The block is entered after the backend has read all instances. If connecting fails, each server
+    is tried once before an error is raised.
     """
     settled = asyncio.Event()
 

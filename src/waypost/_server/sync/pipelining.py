@@ -21,13 +21,17 @@ from waypost._server.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 
 AHEAD_MAX: Final = 100
-"""Maximum requests per connection. Some proxies close a connection after 100 requests."""
+"""The maximum number of requests per connection.
+
+Some proxies close a connection after 100 requests.
+"""
 _READ_BYTES: Final = 1 << 20
-"""Size of the read buffer. It is large so that one read can return many responses."""
+"""The size of the read buffer. A large buffer lets one read return many responses."""
 _FEW_BYTES: Final = 16_384
-"""Reading pauses after a read smaller than this, so that more responses can accumulate."""
+"""The read size below which the client pauses, so that more responses can accumulate."""
 _GATHER_S: Final = 0.02
-"""How long reading pauses after a small read. It is short compared with the poll interval."""
+"""How long the client pauses after a small read. The pause is much shorter than the poll interval.
+"""
 
 
 class PipelinedResponse(msgspec.Struct):
@@ -101,8 +105,8 @@ async def get_each(
 
 
 async def _read(reader: asyncio.StreamReader) -> bytes:
-    # The server resets the connection if it closes it with requests still unread. Treat that as the
-    # end of the stream.
+    # If the server closes the connection before it has read all requests, the connection is reset.
+    # Treat a reset as the end of the stream.
     with suppress(ConnectionResetError):
         async with asyncio.timeout(TIMEOUT_S):
             return await reader.read(_READ_BYTES)
@@ -112,7 +116,8 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
 async def _let_responses_gather(writer: asyncio.StreamWriter) -> None:
     """Pause reading briefly, so that the next read returns several responses.
 
-    Waking up for each small response would cost more CPU time than parsing it.
+    Waking up the event loop for each small response would cost more CPU time than parsing the
+    response.
     """
     transport = cast("asyncio.Transport", writer.transport)
     transport.pause_reading()

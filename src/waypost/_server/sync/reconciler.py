@@ -27,7 +27,10 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 
 RETRY_S: Final = 10.0
-"""Delay before retrying a rejected write. It is long because most rejections are permanent."""
+"""The delay before retrying a rejected write.
+
+Most rejections are permanent, so retrying sooner would rarely help.
+"""
 _FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
 
 
@@ -53,14 +56,14 @@ class BackendView(Protocol):
 
 
 class SyncStep(msgspec.Struct, frozen=True, gc=False):
-    """A difference between the two registries and the action to take."""
+    """A difference between the source and target registries, and the action that resolves it."""
 
     action: Literal["add", "update", "remove", "hold", "skip"]
     entry: BackendEntry
-    """The entry as it is, or will be, stored in the target."""
+    """The entry that the target registry currently stores, or will store after the write."""
     why: str
     copy: BackendEntry | None = None
-    """The copy to write, for the ``add`` and ``update`` actions."""
+    """The entry to write to the target registry. Only ``add`` and ``update`` steps have one."""
 
     def __str__(self) -> str:
         instance = self.entry.instance
@@ -68,7 +71,10 @@ class SyncStep(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Prepared(msgspec.Struct, frozen=True, gc=False):
-    """The translation of a source entry for the target, cached until the entry changes."""
+    """A source entry converted to the target's format.
+
+    The result is cached until the entry changes.
+    """
 
     original: BackendEntry
     copy: BackendEntry
@@ -77,7 +83,7 @@ class _Prepared(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Written(msgspec.Struct, frozen=True, gc=False):
-    """A write that the target has rejected or that is not visible there yet."""
+    """A recent write that the target registry has rejected or does not report yet."""
 
     entry: BackendEntry | None
     until_s: float
@@ -104,11 +110,11 @@ class _ServiceState(msgspec.Struct):
     others_before: int | None = None
     """The smallest size of ``others`` since the service last gained an instance in the source.
 
-    If ``others`` is now larger, the extra instances may have migrated from the source to the
-    target.
+    If ``others`` has grown beyond this size, the additional instances may have migrated from the
+    source to the target.
     """
     prepared_before: int = 0
-    """The number of instances in the source registry just after that number last increased."""
+    """The number of instances in the source registry right after an instance was last added."""
 
     @property
     def arrivals(self) -> int:
@@ -116,7 +122,7 @@ class _ServiceState(msgspec.Struct):
 
 
 class Reconciler:
-    """Computes the steps for one direction of a sync."""
+    """Computes the writes that bring a target registry in line with a source registry."""
 
     def __init__(self, source: BackendView, target: BackendView, hold_s: float) -> None:
         self._source, self._target, self._hold_s = source, target, hold_s
@@ -147,11 +153,11 @@ class Reconciler:
     def steps_by_service(
         self, changed: Iterable[ServiceName], now_s: float
     ) -> Iterator[tuple[ServiceName, list[SyncStep]] | None]:
-        """Yield the sync actions for each changed service, so that the caller can pause in between.
+        """Yield the sync actions one service at a time, so that the caller can pause in between.
 
-        All services are read before any is compared, because the decision to delete an instance
-        depends on how many instances have disappeared in total. During that first phase, None is
-        yielded after each service.
+        This generator first reads all changed services, and yields None after each service. Only
+        then does it compare them, because the decision to delete an instance depends on how many
+        instances have disappeared in total.
         """
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
         names, self._outdated = names | self._outdated, set()
@@ -159,8 +165,8 @@ class Reconciler:
             self._read(name, now_s)
             yield None
         wait_s = self._wait_of_deletions(now_s)
-        # This is a mass disappearance. Deletions that are already pending probably have the same
-        # cause, so extend their delay too.
+        # Many instances have disappeared together. Deletions that are already pending probably have
+        # the same cause, so extend their delay too.
         if wait_s > DOUBT_S:
             for name in self._waiting:
                 for gone in self._services[name].gone.values():
@@ -190,10 +196,10 @@ class Reconciler:
             self._outdated.add(name)
 
     def note_outage(self, *, of_source: bool) -> None:
-        """Discard the pending writes and migration counts after a registry was unreachable.
+        """Discard the pending writes and the instance counts after a registry was unreachable.
 
-        The registry may have lost its data, and the old counts could make that look as if instances
-        had migrated from the source to the target.
+        The registry may have lost its data. Comparing against the old counts could then wrongly
+        suggest that instances had migrated from the source to the target.
         """
         self._source_was_away = of_source
         for service in self._services.values():
@@ -264,8 +270,8 @@ class Reconciler:
             stored = self._target.stored(copy)
             if stored is not None and stored.instance.service != copy.instance.service:
                 raise Invalid(f"The {backend_type} backend cannot store this service name.")
-            # The backend would lose the sync marker in the metadata, so the instance could no
-            # longer be recognized as synced.
+            # Reject the instance if the backend would drop the sync marker from the metadata.
+            # Without the marker, the sync could not recognize the instance later.
             if stored is not None and stored.path != copy.path:
                 raise Invalid(f"The {backend_type} backend cannot store this instance's metadata.")
         except UNREADABLE as error:
@@ -301,8 +307,9 @@ class Reconciler:
         unwanted = sorted(service.copies.keys() - wanted.keys())
         ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
         if service.arrivals >= len(unwanted):
-            # The target has gained at least as many instances of its own as are being removed, so
-            # the service has probably migrated. Remove the old addresses without delay.
+            # At least as many instances were registered directly in the target as are being
+            # removed, so the service has probably migrated to the target. Remove the old addresses
+            # without delay.
             wait_s = 0.0
         for key in unwanted:
             entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
@@ -324,7 +331,7 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntr
     Each value is a pair of the entry as the target would report it and the entry to write.
     """
     # If several syncs form a ring, the same instance can reach the target by two routes. Keep only
-    # the one that passed through fewer registries.
+    # the entry that passed through fewer registries.
     rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
     for entry in service.others.values() if service.prepared else ():
         if path := entry.path:

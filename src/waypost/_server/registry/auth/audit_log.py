@@ -44,26 +44,29 @@ FILES_MAX: Final = 8
 _CHUNK_BYTES: Final = 1 << 20
 """The read size for exporting a log, so that a whole file is never held in memory."""
 _LAST_BYTES: Final = 8 << 20
-"""How many bytes at the end of a file are searched for the last complete line.
+"""The number of bytes at the end of a file that are searched for the last complete line.
 
-This exceeds the length of any line.
+The value is larger than the longest possible line.
 """
 _ABOUT_MAX: Final = 32
-"""The maximum number of subjects (such as key names) in one access record, to keep lines short."""
+"""The maximum number of subjects, such as key names, in one access log record.
+
+The limit keeps the lines of the log short.
+"""
 _ABOUT_CHARS_MAX: Final = 200
 """The maximum length of a subject. Subjects come from clients, so longer ones are truncated."""
 _encode_lines = msgspec.json.Encoder().encode_lines
 _STORED_NAMES: Final = {"add-credential": "add-proof", "expire-credentials": "end-proofs"}
-"""The original names of renamed commands.
+"""A mapping from the current names of renamed commands to their original names.
 
-Audit files keep them so that all versions write identical lines.
+The audit log uses the original names, so that all Waypost versions write identical lines.
 """
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _LOGGED_FIELDS: Final = (
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
 )
-"""The command fields that are safe to record. They identify the subject and contain no secrets."""
+"""The command fields that are written to the audit log. These fields contain no secrets."""
 _WITH_FURTHER: Final = ("register", "instance", "entry")
 """The command fields that hold nested structs, which are also searched for ``_LOGGED_FIELDS``."""
 
@@ -137,7 +140,8 @@ class AuditTrail:
     def tick(self) -> None:
         """Pass pending lines to the writer thread.
 
-        Audit lines that are lost in a crash are recreated when the log is replayed.
+        If a crash loses some audit lines, the node recreates them when it replays the replicated
+        log.
         """
         if self._unwritten:
             self._disk.submit(self._changes.append, self._unwritten)
@@ -240,8 +244,8 @@ def time_text(unix_ms: int) -> str:
 def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
     """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int and not command.instance.node:
-        # Fast path for plain registrations, the most common command. It is about ten times faster
-        # than the generic code below.
+        # This is a fast path for plain registrations, which are the most common command. It is
+        # about ten times faster than the generic code below.
         instance = command.instance
         return {
             "what": "register",

@@ -34,16 +34,20 @@ NATIVE: Final = "native"
 RECENT_S: Final = 70
 """How long an insecure client is still reported after its last request.
 
-Polling clients disconnect between requests, and the slowest, Prometheus, polls once a minute.
+Polling clients disconnect between requests, so the value must exceed the longest polling interval.
+Prometheus has the longest interval, at one minute.
 """
 _RECENT_MAX: Final = 4_096
-"""The maximum number of recent insecure clients to track, so that a scan cannot exhaust memory."""
+"""The maximum number of recent insecure clients to track.
+
+The limit prevents a network scan from exhausting memory.
+"""
 _SHOWN_MAX: Final = 20
-"""The maximum number of items in a list of warnings, which keeps the status readable."""
+"""The maximum number of items in a list of warnings. The limit keeps the status output readable."""
 
 
 class ServingNode(WritingNode, Protocol):
-    """The parts of a node that connection tracking uses."""
+    """The subset of the ``Node`` interface that ``ConnectionTracker`` needs."""
 
     name: str
     clock: Callable[[], int]
@@ -52,7 +56,10 @@ class ServingNode(WritingNode, Protocol):
     audit_trail: AuditTrail | None
 
     def tokens_left_ms(self) -> dict[str, int]:
-        """Return the remaining lifetime of each identity whose tokens all expire."""
+        """Return the milliseconds until each identity's last token expires.
+
+        Identities with a token that never expires are omitted.
+        """
         ...
 
 
@@ -147,7 +154,7 @@ class ClientInfo:
             return
         remedy = self._all.ways_to_tls.get(self.protocol)
         if remedy is None and not node.keys.fingerprint:
-            return  # An in-memory node started with --insecure cannot offer TLS.
+            return  # Allow plaintext, because a node without a certificate cannot offer TLS.
         if principal is not None and principal.has_token:
             self._all.exposed(principal, self.address)
         elif mode == "mixed":
@@ -194,7 +201,7 @@ class ClientInfo:
         self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
 
     def leave(self) -> None:
-        """Stop tracking the connection after it has closed."""
+        """Stop tracking this connection. Call this method after the connection has closed."""
         self._count_for(None)
         self._all.present.discard(self)
 
@@ -214,7 +221,7 @@ class ConnectionTracker:
         self._exposed: dict[str, tuple[Principal, str]] = {}
 
     def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> ClientInfo:
-        """Track a new connection until its ``leave`` method is called."""
+        """Start tracking a new connection. Call ``leave`` on the result to stop tracking it."""
         client_info = ClientInfo(self, protocol, address, is_exposed=is_exposed)
         self.present.add(client_info)
         return client_info
@@ -229,7 +236,10 @@ class ConnectionTracker:
         return client_info
 
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
-        """Return the usage counters for a principal or its network, or None for an admin."""
+        """Return the usage counters of a principal, or of the client's network if it has no token.
+
+        Return None for an admin, because admins have no limits.
+        """
         if principal is None or not principal.has_token:
             who = network_of(address)
             return self._by_network.get(who) or self._by_network.setdefault(who, self._new(who))
@@ -242,7 +252,7 @@ class ConnectionTracker:
         return Usage(who, self.limits, self.node.clock)
 
     def remember(self, client_info: ClientInfo) -> None:
-        """Record an insecure client, so that it is still reported between its requests."""
+        """Record an insecure client, so that the status lists it even while it is disconnected."""
         key = client_info.address, client_info.protocol, client_info.insecure_reason
         self._recent.pop(key, None)
         self._recent[key] = self.node.clock()
@@ -252,7 +262,7 @@ class ConnectionTracker:
     def exposed(self, principal: Principal, address: str) -> None:
         """Record that a token was sent in plaintext.
 
-        The node's status includes a warning about the token until it is no longer valid.
+        The node's status then includes a warning until the token becomes invalid.
         """
         name = principal.identity.name
         if name not in self._exposed:

@@ -17,22 +17,23 @@ from waypost.errors import Overloaded
 
 UNFINISHED: Final = "bytes of unfinished requests"
 UNFINISHED_BYTES_MAX: Final = 16 << 20
-"""The memory that one identity may occupy with partially received requests.
+"""The maximum total size of the partially received requests of one identity.
 
-It fits several large requests but stops a client from exhausting memory with slow uploads.
+The limit allows several large requests, but prevents a client from exhausting memory with slow
+uploads.
 """
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
 """The maximum number of pending commands per identity.
 
-It is an eighth of the node's limit, so that one identity cannot fill the write queue.
+The value is an eighth of the node-wide limit, so that one identity cannot fill the write queue.
 """
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
 """The maximum total size of the pending commands of one identity.
 
-It is an eighth of the node's limit, so that one identity cannot fill the write queue.
+The value is an eighth of the node-wide limit, so that one identity cannot fill the write queue.
 """
 _SECOND_NS: Final = 1_000_000_000
-"""One second, the window of the write rate limit."""
+"""The length of the write rate limit window, in nanoseconds."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):

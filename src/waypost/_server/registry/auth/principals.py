@@ -53,7 +53,8 @@ SOCKET: Final = "socket"
 _PERMISSION_CACHE_MAX: Final = 1_024
 """The maximum number of cached permission checks per principal.
 
-Most clients write to only a few services, and the limit bounds the memory that the rest can use.
+Most clients write to only a few services. The limit bounds memory use for clients that write to
+many services.
 """
 _NO_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 _UNKNOWN_TOKEN: Final = (
@@ -63,7 +64,7 @@ _UNKNOWN_TOKEN: Final = (
 
 
 class WritingNode(Protocol):
-    """The parts of a node that a principal uses."""
+    """The subset of the ``Node`` interface that ``Principal`` needs."""
 
     @property
     def operator_keys(self) -> Sequence[bytes]:
@@ -117,8 +118,7 @@ class Principal:
         notice a missing grant before they enforce authentication.
         """
         self.usage: Usage | None = None
-        """The counters that this principal's requests are charged to, or None if it has no limits.
-        """
+        """The counters that track this principal's resource usage, or None if no limits apply."""
         self._acts_for: ActFor | None = None
         self._allowed: set[tuple[str, str]] = set()
         self.refresh()
@@ -217,13 +217,13 @@ class OperatorPrincipal(Principal):
         self.changes_of_secret = 0
         """The number of changes to the cluster secret that this operator has in progress.
 
-        Changing the secret invalidates the operator's token. The token is not rechecked while this
-        count is nonzero, so that the operator still receives the response.
+        Changing the secret invalidates the operator's token. The token is therefore not rechecked
+        while this count is nonzero, so that the operator still receives the response.
         """
         self._token = token
-        """The operator token, which is valid as long as the secret that signed it.
+        """The operator token, or an empty string if no token is required.
 
-        It is empty if no token is required.
+        The token becomes invalid when the cluster secret that signed it is replaced.
         """
         super().__init__(node, sha256_of(token))
         self.protocol, self.address = protocol, "" if uid == NO_USER else f"uid {uid}"
@@ -235,12 +235,12 @@ class OperatorPrincipal(Principal):
         self.identity = _OPERATOR
 
 
-# Garbage collection stays enabled, because instances form a reference cycle with the node.
+# This struct does not set gc=False, because its instances form a reference cycle with the node.
 class _PrincipalWrite(msgspec.Struct):
     """A pending write that was submitted on behalf of a principal.
 
-    It intercepts the result in order to update the principal's usage counters, and to retry the
-    write if the identity changed before the write was applied.
+    This object intercepts the write's result to update the principal's usage counters. It also
+    retries the write if the principal's identity changed before the write was applied.
     """
 
     principal: Principal
@@ -309,9 +309,9 @@ def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Pr
 
 
 PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("principal", default=None)
-"""The principal of the current task. ``NodeRegistry.write`` checks its permissions."""
+"""The principal of the current task. ``NodeRegistry.write`` checks this principal's permissions."""
 PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
-"""The protocol of the current task's request, which is recorded in the history."""
+"""The protocol on which the current request arrived. The change history records this value."""
 
 
 def require(*commands: Command) -> None:

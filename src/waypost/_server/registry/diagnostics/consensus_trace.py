@@ -15,7 +15,7 @@ from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
 from waypost._consensus.epochs.step import MemberStatus
 
 SAMPLE_S: Final = 1.0
-"""The minimum interval between traced writes, which keeps tracing cheap under load."""
+"""The minimum interval between traced writes. Sampling keeps tracing cheap at high write rates."""
 SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 """The histogram buckets for disk sync time. They range from a fast SSD to a stalled disk."""
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
@@ -25,7 +25,8 @@ class ConsensusEvent(msgspec.Struct, omit_defaults=True):
     """A consensus event on one node."""
 
     time_ms: float
-    """The time on the node's monotonic clock. ``gather_reports`` converts it to Unix time."""
+    """The event's time on the node's monotonic clock. ``gather_reports`` converts it to Unix time.
+    """
     node: str
     kind: EventKind
     """The type of event.
@@ -42,7 +43,8 @@ class ConsensusEvent(msgspec.Struct, omit_defaults=True):
     on_disk_ms: dict[str, float] = {}
     """The replication latency of a traced write for each member, in milliseconds.
 
-    It is measured from the proposal until the leader sees that the member has stored the entry.
+    The latency is the time from when the leader proposes the entry until the member acknowledges
+    that the entry is on disk.
     """
     committed_ms: float | None = None
     id: str = ""

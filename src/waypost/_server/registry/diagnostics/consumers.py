@@ -1,7 +1,7 @@
 """Track which consumers watch each service, and sample their load-balancing decisions.
 
 A consumer reports a decision only when the node requests a sample. The node requests samples only
-while a user is viewing them.
+while a user is viewing the sampled calls.
 """
 
 from collections import Counter
@@ -18,19 +18,22 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 
 MISSED_MS: Final = 3_600_000
-"""How long an unwatched service is reported as missing after its last instance expired.
+"""How long a service without watchers is reported as missing after its last instance has expired.
 
-An hour gives an operator time to notice, without listing retired services forever.
+One hour gives an operator time to notice the problem, but does not list retired services forever.
 """
 EMPTIED_MAX: Final = 200
-"""The maximum number of services that are remembered after losing their last instance.
+"""The maximum number of empty services to track, so that they can be reported as missing.
 
-The limit keeps short-lived service names from exhausting memory.
+The limit prevents short-lived service names from exhausting memory.
 """
 SAMPLED_CONSUMERS_MAX: Final = 16
-"""The number of consumers sampled per request, which keeps sampling cheap for popular services."""
+"""The maximum number of consumers to sample per request.
+
+The limit keeps sampling cheap for services with many consumers.
+"""
 SAMPLE_BYTES_MAX: Final = 65_536
-"""The maximum size of one sample. The node stores one per watch, so the size must be bounded."""
+"""The maximum size of one sample. The node stores a sample per watch, so this limits memory use."""
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
 
@@ -51,7 +54,7 @@ class SampledCall(msgspec.Struct, frozen=True):
 
 
 class Consumer:
-    """One watch held by a client that has identified itself as a consumer."""
+    """A service watch that belongs to a named consumer."""
 
     __slots__ = ("is_requested", "name", "request_sample", "sample")
 
@@ -77,8 +80,8 @@ class Consumers:
         self._emptied: dict[ServiceName, int] = {}
         """The services that have lost their last instance.
 
-        Each value is a Unix time in milliseconds. Until then, the service is reported as missing
-        even if no client watches it.
+        Each value is a deadline in Unix milliseconds. Until the deadline, the service is reported
+        as missing even if no client watches it.
         """
 
     def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
@@ -87,7 +90,7 @@ class Consumers:
                 service: author.protocol for service, _, author, _ in applied.entry.changes
             }
             # If the last instance was deregistered explicitly, the service may have been retired on
-            # purpose. It is then reported as missing only while clients still watch it.
+            # purpose. Such a service is reported as missing only while clients still watch it.
             for service in emptied:
                 self._emptied.pop(service, None)
                 self._emptied[service] = (
@@ -97,7 +100,10 @@ class Consumers:
                 del self._emptied[next(iter(self._emptied))]
 
     def missing(self, catalog: Catalog, wall_ms: int) -> list[ServiceName]:
-        """Return the services without instances that became empty recently or are still watched."""
+        """Return the services that have no instances but are expected to have some.
+
+        A service is included if it lost its last instance recently or if clients still watch it.
+        """
         wanted = (
             name
             for name, until_ms in self._emptied.items()
@@ -122,8 +128,8 @@ class Consumers:
     def samples(self, service: ServiceName) -> list[SampledCall]:
         """Return the latest sampled calls to a service, and request new samples.
 
-        An idle consumer does not respond until it makes a call. Consumers with an outstanding
-        request are skipped, so repeated invocations eventually reach the active consumers.
+        An idle consumer sends no sample until it makes a call. Consumers that still owe a sample
+        are skipped, so repeated calls to this method eventually sample the active consumers.
         """
         consumers = list(self.by_service.get(service, ()))
         for each in [each for each in consumers if not each.is_requested][:SAMPLED_CONSUMERS_MAX]:

@@ -30,7 +30,8 @@ async def changes_of(
 ) -> PastChanges:
     """Return the changes that match a request, newest first.
 
-    The changes of one revision are never split, so the result may exceed ``request.limit``.
+    All changes of a revision are returned together, so the result may have more than
+    ``request.limit`` changes.
     """
     if not 0 < request.limit <= LIMIT_MAX:
         raise Invalid(
@@ -99,5 +100,5 @@ def _time_ms(entry: EntryChanges) -> int:
 
 
 def _begins_ms(history: History) -> int:
-    """Return the time from which the history is complete, or 0 if nothing was discarded."""
+    """Return the start time of the retained history, or 0 if no history has been discarded."""
     return history.floor and next(map(_time_ms, history.entries()), history.floor_ms)

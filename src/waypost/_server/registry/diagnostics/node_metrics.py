@@ -17,9 +17,9 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.status import status_of
 
 SERVICES_MAX: Final = 500
-"""The maximum number of services with their own time series, which bounds label cardinality.
+"""The maximum number of services for which per-service metrics are exported.
 
-The least healthy services are included first.
+The limit bounds label cardinality. If there are more services, the least healthy ones are exported.
 """
 
 
@@ -194,7 +194,7 @@ def _consensus_metrics(node: Node) -> list[Metric]:
 def _of_process() -> list[Metric]:
     """Return the process metrics, under the standard names of the Prometheus client libraries."""
     found = {"cpu_seconds_total": time.process_time()}
-    with suppress(OSError):  # These values are only available on Linux.
+    with suppress(OSError):  # Skip these metrics on systems other than Linux.
         found["max_fds"] = os.sysconf("SC_OPEN_MAX")
         found["open_fds"] = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
         pages = int(Path("/proc/self/statm").read_text().split()[1])

@@ -1,4 +1,7 @@
-"""Collect diagnostic reports from all nodes. This needs no leader, so it works during an outage."""
+"""Collect diagnostic reports from all nodes.
+
+Collecting reports does not require a leader, so it also works during an outage.
+"""
 
 import asyncio
 from contextlib import suppress
@@ -15,7 +18,7 @@ from waypost.errors import WaypostError
 REPORT: Final = "report on itself"
 """The name of the peer call that returns a ``NodeReport``."""
 WAIT_S: Final = 0.3
-"""The timeout for a peer's report. The console refreshes every second, so it must be shorter."""
+"""The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
 Topic = Literal["state", "agreement", "dependencies", "calls"]
 
 

@@ -28,7 +28,7 @@ from waypost.model import Query, Revision
 _SILENT_MS: Final = 1_000
 """The time without contact after which a member is reported as "away".
 
-It spans many heartbeat intervals, so a single late heartbeat has no effect.
+The value spans many heartbeat intervals, so a single late heartbeat has no effect.
 """
 
 
@@ -63,9 +63,9 @@ class Diagnostics:
         self._node = node
         self._visible = visible
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
-        """The most recent query and, for each service, whether it matched.
+        """The most recent query, and whether each service matched that query.
 
-        The result is cached because the web console repeats the same query every second.
+        The matches are cached because the web console repeats the same query every second.
         """
 
     async def history(self, request: wire.Inspect) -> PastChanges:

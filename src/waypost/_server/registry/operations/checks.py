@@ -101,7 +101,8 @@ class CheckOperations:
     ) -> Revision:
         """Report the result of a check.
 
-        If the status and output of a TTL check are unchanged, it is renewed without a log entry.
+        If the status and output of a TTL check are unchanged, the TTL is renewed without writing a
+        log entry.
         """
         output = cut_output(output)
         command = ReportCheck(service, instance_id, node, check_id, status, output)
@@ -120,7 +121,7 @@ class CheckOperations:
         return await self._one(command)
 
     async def put_node(self, entry: NodeEntry) -> Revision:
-        """Register a node, or replace its entry."""
+        """Add a node to the catalog, or replace the node's existing catalog entry."""
         return await self._one(PutNode(entry))
 
     async def drop_node(self, node: NodeName) -> Revision:

@@ -38,7 +38,7 @@ from waypost.errors import Denied, Invalid, Rejected
 INVITE_MS: Final = 3_600_000
 """The lifetime of an invite.
 
-An hour is enough to set up a machine, and a leaked invite soon becomes useless.
+One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
 """
 
 
@@ -50,7 +50,7 @@ class IdentityOperations:
         self._write = write
 
     async def handle(self, request: AccessRequest) -> AccessState:
-        """Perform an access operation and return the resulting state."""
+        """Run an identity or security operation, and return the resulting ``AccessState``."""
         self._require_admin()
         node, principal = self._node, PRINCIPAL.get()
         await node.barrier()

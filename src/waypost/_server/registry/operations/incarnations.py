@@ -44,8 +44,9 @@ def with_new_incarnation(
     if row is None or has_address_of(row, given):
         return command
     newest = max(catalog.serial, catalog.revision)
-    # The catalog assigns a new incarnation itself if the session differs, so one is only needed for
-    # the same session. The number cannot be increased beyond INCARNATION_MAX.
+    # If the session differs, the catalog assigns a new incarnation automatically. An explicit
+    # incarnation is therefore needed only if the session is unchanged. The incarnation must not
+    # exceed INCARNATION_MAX.
     if register.session == unpack(row).session and newest < INCARNATION_MAX:
         given = msgspec.structs.replace(given, incarnation=newest + 1)
         register = msgspec.structs.replace(register, instance=given)

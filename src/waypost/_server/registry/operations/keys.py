@@ -57,7 +57,10 @@ from waypost.model import Attachment, Revision, validate_instance
 PAYLOAD_BYTES_MAX: Final = 512
 """The maximum size of an event payload. It matches Consul's default limit for user events."""
 _EVENT_TEXT_CHARS_MAX: Final = 512
-"""The maximum length of an event's name and filters, because events are kept in memory."""
+"""The maximum length of an event's name and filters.
+
+Events are stored in memory, so their size must be bounded.
+"""
 _LOCK_SESSION_CHARS_MAX: Final = 2_048
 """The maximum combined length of a lock session's name, node and check ids.
 
@@ -147,8 +150,8 @@ class KeyOperations:
             )
         )
         done = await self._write(commands)
-        # The lease was created even if opening the lock session failed. Track it in either case, or
-        # it would never expire.
+        # The write has created the lease even if the lock session could not be opened. Always track
+        # the lease, because an untracked lease would never expire.
         if lease_ms:
             node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
@@ -167,8 +170,8 @@ class KeyOperations:
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
         lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
-        # The session may have just been opened on another node, so catch up with the log and look
-        # it up again.
+        # Another node may have opened the lock session just now. Catch up with the log, and then
+        # repeat the lookup.
         if lock_session is None:
             await self._node.barrier()
             lock_session = self._open_one(lock_session_id)
@@ -185,8 +188,9 @@ class KeyOperations:
         session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
         if session is None:
             return
-        # A session that was created by an older version has a shorter lease. In that case, skip
-        # this block and attach the session again with the current lease duration.
+        # A session that an older Waypost version created has a shorter lease. For such a session,
+        # skip this block, so that the code below reattaches the session with the current lease
+        # duration.
         if session.ttl_ms == lease_ms:
             if held is not None:
                 return
@@ -201,7 +205,8 @@ class KeyOperations:
                     return
         done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
         if self._visible().catalog.lock_sessions.find(lock_session.id) is None:
-            # The lock session was closed during the write, so remove the lease again.
+            # The lock session was closed during the write, so remove the lease that the write
+            # created.
             await self._write([Detach(session_id)])
             return
         node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
@@ -246,7 +251,8 @@ class KeyOperations:
                 "Split it across several keys.",
                 field="value",
             )
-        require(command)  # Check first, or the key lookup below would report a denied read.
+        # Check write access first, or the error would refer to the key lookup below.
+        require(command)
         self._require_room([command])
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
@@ -267,7 +273,7 @@ class KeyOperations:
 
 
 def _new_lock_session_id() -> str:
-    """Generate a random lock session id, bound to the current principal if there is one."""
+    """Generate a random lock session id that is tied to the current principal, if any."""
     principal = PRINCIPAL.get()
     if principal is None:
         return str(uuid.uuid4())
@@ -275,7 +281,7 @@ def _new_lock_session_id() -> str:
 
 
 def _validate_operations(operations: list[Operation]) -> None:
-    """Raise ``Invalid`` if there are too many operations or one exceeds its limits."""
+    """Raise ``Invalid`` if there are too many operations or any operation is too large."""
     if len(operations) > OPERATIONS_MAX:
         raise Invalid(
             f"The transaction has {len(operations)} operations, but the limit is "

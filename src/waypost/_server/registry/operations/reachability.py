@@ -15,9 +15,12 @@ from waypost._protocol.wire import Verified
 from waypost._server.transport.dialer import Dialer
 
 DIAL_TIMEOUT_S: Final = 1.0
-"""The connection timeout. A reachable address in the same network responds much sooner."""
+"""The timeout for a test connection. A reachable host on the same network responds much faster."""
 _DIALS_AT_ONCE_MAX: Final = 64
-"""The maximum number of concurrent tests, so that a mass restart cannot exhaust file descriptors.
+"""The maximum number of concurrent test connections.
+
+The limit prevents the node from running out of file descriptors when many providers restart
+together.
 """
 
 
@@ -52,7 +55,7 @@ class Reachability:
             number = error.errno or 0
             why = os.strerror(number) if number > 0 else error.strerror or str(error)
             return Verified(False, f"Cannot connect to {target} ({why.lower()}).{hint}", seen_as)
-        # Raised if the host name cannot be encoded with IDNA (RFC 5891, section 4.4).
+        # UnicodeError means that the host name is not valid in IDNA (RFC 5891, section 4.4).
         except UnicodeError as error:
             return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
         return Verified(True, "", seen_as)

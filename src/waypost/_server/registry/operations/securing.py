@@ -1,8 +1,10 @@
-"""Delay a node's listeners until the registry requires authentication.
+"""Delay opening a node's listeners until the registry requires authentication.
 
-If other machines can reach a new registry, its first log entry secures it, so an unauthenticated
-client never has a chance to make itself an admin. An existing open registry stays open, because one
-node's options must not change the behavior of the others. That node fails to start instead.
+If a new registry is reachable from other machines, the first log entry enables authentication. An
+unauthenticated client therefore never has a chance to make itself an admin.
+
+If the registry already exists and does not require authentication, the node fails to start. One
+node's options must not change the behavior of the other nodes.
 """
 
 import asyncio
@@ -21,7 +23,11 @@ _AGAIN_S: Final = 0.02
 
 
 async def wait_until_secured(node: Node, write: Write) -> None:
-    """Wait until the registry is secured, or raise ``Invalid`` if it already exists and is open."""
+    """Wait until the registry requires authentication.
+
+    Raises:
+        Invalid: The registry already exists and does not require authentication.
+    """
     complaint = ""
     while node.startup.waits_until_secured:
         identities = node.catalog.identities

@@ -99,7 +99,8 @@ class NodeRegistry:
         self._node = node
         self._sites = sites
         self.unfiltered: ReadView = LocalView(node, sites)
-        """The view that ignores grants. Use it only to build caches that all principals share."""
+        """A view without permission checks. Use it only to build caches that all principals share.
+        """
         self.files = node.files
         self.connection_tracker = node.connection_tracker
         self._dialer = dialer or Dialer()
@@ -177,15 +178,16 @@ class NodeRegistry:
         elif session:
             commands.insert(0, Attach(session, self._node.name, ttl_ms, grace_ms))
         done = await self.write(commands)
-        # An Attach command was included. It creates the session even if the registration is
-        # rejected, so the lease must be tracked in either case.
+        # If there are two commands, the first is an Attach. That command creates the session even
+        # if the registration is rejected, so always track the session's lease.
         if len(commands) == 2:
             self._node.own_session(
                 session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
             )
         try:
             return Registered(done.revision, unwrap(done.outcomes[-1]))
-        # Another node has just expired the session. Forget it and retry below.
+        # Another node has just expired the session. Stop tracking the session, and retry the
+        # registration below.
         except UnknownSession:
             self._node.sessions.ended(session)
         except Superseded:
@@ -205,8 +207,8 @@ class NodeRegistry:
         try:
             record = self._visible().record(service, instance_id)
         except (UnknownService, UnknownInstance):
-            # The instance may have just been registered through another node, so catch up with the
-            # log and look it up again.
+            # The instance may have just been registered through another node. Catch up with the
+            # log, and then repeat the lookup.
             await self._node.barrier()
             record = self._visible().record(service, instance_id)
         validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
@@ -225,9 +227,10 @@ class NodeRegistry:
         return self._node.revision
 
     async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
-        """Forward a renewal to the session's owner, or take over the session if that fails.
+        """Forward a renewal to the node that owns the session, or take the session over on failure.
 
-        A suspect session is always reattached, because reattaching clears its suspect state.
+        A suspect session is always reattached to this node, because reattaching clears the suspect
+        state.
         """
         node = self._node
         session = node.catalog.sessions.find(lease)
@@ -245,8 +248,8 @@ class NodeRegistry:
         """Remove an instance. An incarnation of 0 matches any incarnation."""
         commands: list[Command] = [Deregister(service, instance_id, incarnation)]
         lease = _lease_of(service, instance_id)
-        # All incarnations of an instance share one session. End it only if no specific incarnation
-        # was requested, because a newer incarnation may still be using it.
+        # All incarnations of an instance share one session. If the request names a specific
+        # incarnation, keep the session, because a newer incarnation may still be using it.
         if not incarnation and self._node.catalog.sessions.find(lease) is not None:
             commands.append(Detach(lease))
         done = await self.write(commands)
@@ -269,7 +272,7 @@ class NodeRegistry:
         )
 
     async def set_weight(self, service: str, instance_id: str, weight: float | None) -> Revision:
-        """Override an instance's weight until its provider registers it again."""
+        """Override an instance's weight until the instance is registered again."""
         return await self._amend(service, instance_id, lambda held: replace(held, weight=weight))
 
     async def _amend(
@@ -286,13 +289,15 @@ class NodeRegistry:
     async def drain(
         self, service: str, instance_id: str, deadline_ms: int, incarnation: int = 0
     ) -> Drained:
-        """Mark an instance as draining, and wait until every watcher has confirmed the change.
+        """Mark an instance as draining, and wait until every watcher has acknowledged the change.
 
-        The wait ends after ``deadline_ms``. The result counts the watchers that have not confirmed.
+        The wait times out after ``deadline_ms``. The result includes the number of watchers that
+        did not acknowledge the change in time.
         """
         await self.set_health(service, instance_id, "draining", "drain requested", incarnation)
-        # Wait for the revision of the instance's record, not that of the write. If the instance was
-        # already draining, the write changed nothing and watchers are not notified of it.
+        # Wait for the revision at which the instance last changed, not the revision of this write.
+        # If the instance was already draining, the write changed nothing, so watchers never receive
+        # the write's revision.
         revision = self._visible().record(service, instance_id).revision
         here, peers = self._node.observers.watches.all_seen, self._node.peers
         if peers is None:
@@ -337,7 +342,7 @@ class NodeRegistry:
         return [Holding(one.service, one.id, one.incarnation) for one in held]
 
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
-        """Return the current revision and the chunks of a snapshot file for it."""
+        """Take a snapshot, and return its revision and the chunks of the snapshot file."""
         require_request(wire.BACKUP, "take a snapshot")
         if PRINCIPAL.get() is None and self._node.catalog.mode == "mixed":
             raise Denied("Taking a snapshot requires an admin token.")

@@ -1,7 +1,8 @@
 """The read-only interface of a catalog.
 
-``Catalog``, ``MergedCatalog`` and ``FilteredCatalog`` implement it. Read handlers see no other
-member of a catalog, so new state stays hidden until it is added here and to the filter.
+``Catalog``, ``MergedCatalog`` and ``FilteredCatalog`` implement this interface, and read handlers
+use nothing else. New catalog data therefore stays hidden from clients until it is added both here
+and to ``FilteredCatalog``.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -19,7 +19,7 @@ _EVENTS: Final = "events"
 
 
 class KeyWaits:
-    """The blocking key-value requests on this node."""
+    """Tracks the requests on this node that are waiting for a key-value change."""
 
     def __init__(self) -> None:
         self._by_key: dict[str, dict[Wake, None]] = {}

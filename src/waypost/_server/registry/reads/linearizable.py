@@ -1,9 +1,10 @@
-"""Batch linearizable reads into rounds, so that one log barrier confirms many reads.
+"""Batch linearizable reads, so that one log barrier confirms many reads.
 
-Each read costs one future, and only the round sends messages.
+A batch of reads that share a barrier is called a round. Network messages are sent once per round,
+not once per read.
 
-Invariants: A read that arrives during a round joins the next round, because the current barrier may
-predate it. Each read completes or fails within ``BARRIER_TIMEOUT_S``.
+Invariants: A read that arrives during a round joins the next round, because the current barrier was
+requested before the read arrived. Each read completes or fails within ``BARRIER_TIMEOUT_S``.
 """
 
 import asyncio
@@ -19,7 +20,8 @@ log = logging.getLogger("waypost.server")
 BARRIER_TIMEOUT_S: Final = 5.0
 """The timeout for a linearizable read. It is long enough to span several elections."""
 RETRY_S: Final = 0.02
-"""The delay before retrying a failed round. It avoids a busy loop while a leader is elected."""
+"""The delay before retrying a failed read barrier. The delay avoids a busy loop during elections.
+"""
 
 
 class ReadWaiter(Protocol):
@@ -30,7 +32,7 @@ class ReadWaiter(Protocol):
         ...
 
     def set_result(self, result: None, /) -> None:
-        """Complete the read, after all entries committed before it have been applied."""
+        """Complete the read, once this node has applied all previously committed entries."""
         ...
 
     def set_exception(self, error: WaypostError, /) -> None:
@@ -75,11 +77,11 @@ class LinearizableReads:
         if self._watchdog is None:
             self._watchdog = self._timers.call_later(BARRIER_TIMEOUT_S, self._expire)
         if not self._request_id and self._starting is None:
-            # Defer the start, so that all reads from this event loop iteration share the round.
+            # Defer the barrier, so that all reads from this event loop iteration can share it.
             self._starting = self._timers.call_later(0, self._start_due_round)
 
     def caught_up(self, request_id: int) -> None:
-        """Complete the reads of a confirmed round, and start the next round."""
+        """Complete the reads that waited for this barrier, and request the next barrier."""
         if request_id != self._request_id:
             return
         self._request_id = 0
@@ -90,7 +92,7 @@ class LinearizableReads:
         self._start_round()
 
     def refused(self, request_id: int, error: WaypostError) -> None:
-        """Retry a failed round if the error is temporary, and otherwise fail its reads."""
+        """Retry a failed barrier if the error is temporary. Otherwise, fail the waiting reads."""
         if request_id != self._request_id:
             return
         self._request_id = 0
@@ -114,7 +116,7 @@ class LinearizableReads:
                 timer.cancel()
 
     def _start_round(self) -> None:
-        """Start the next round if reads are waiting and no round is in progress."""
+        """Request a new barrier if reads are waiting and no barrier is in progress."""
         if self._request_id or self._starting is not None or not self._next:
             return
         self._present, self._next = self._next, []

@@ -1,7 +1,7 @@
-"""Cache the encoded responses to the most common queries until their service changes.
+"""Cache the encoded responses to the most common queries until the queried service changes.
 
-An unfiltered resolve costs one lookup and one socket write. Only the revision, age and source are
-encoded separately.
+Serving a resolve request without filters takes one cache lookup and one socket write. Only the
+revision, age and source fields are encoded outside the cache.
 
 Invariant: A cached response equals the encoded result of ``select`` on the current catalog.
 """
@@ -53,7 +53,11 @@ class ResponseCache:
             self._summaries.pop(service, None)
 
     def native(self, service: str) -> bytes:
-        """Return the encoded last two fields of ``Resolved``: the known flag and the records."""
+        """Return the encoded tail of a ``Resolved`` message for a service.
+
+        The tail consists of a flag that indicates whether the service exists, followed by the
+        service's records.
+        """
         cached = self._native.get(service)
         if cached is None:
             known, records = self.select(service, PLAIN_QUERY)

@@ -41,7 +41,7 @@ class ChangeBatch:
         self.encoded: dict[str, Any] = {}
 
     def anonymous(self) -> "ChangeBatch":
-        """Return a copy of the batch without the authors of the changes."""
+        """Return a copy of the batch in which the author (``by``) of each change is removed."""
         return ChangeBatch(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
 
 
@@ -70,25 +70,25 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of a watch."""
 
     confirms: bool = False
-    """Whether the reader confirms the revisions that it has applied."""
+    """Whether the client acknowledges each revision after applying it."""
     may_be_ahead: bool = False
-    """Whether the start revision may come from another node of the same cluster."""
+    """Whether the client may have obtained its start revision from another node of this cluster."""
     sees_by: bool = False
     """True if each change should include the identity that made it."""
     only: Collection[ServiceName] = ()
     """The services to include in snapshots when watching all services. Empty means no filter."""
     holds_other_sites: bool = False
-    """Whether the client has cached instances of other sites."""
+    """Whether the client's cache contains instances from remote sites."""
     shows: Callable[[ServiceName], bool] = lambda _: True
     """A predicate that returns True if the client may see a service.
 
-    It is evaluated for every change, because a site-qualified name such as ``orders.b`` can later
-    resolve to a different service that the client may not see.
+    The predicate is evaluated for every change. A site-qualified name such as ``orders.b`` can
+    later resolve to a different service, which the client may not be allowed to see.
     """
 
 
 class Watcher:
-    """One watch and its delivery progress."""
+    """The state of one watch, including the last revisions that were sent and acknowledged."""
 
     __slots__ = ("confirms", "is_lagging", "only", "reader", "seen", "sees_by", "sent", "service")
 
@@ -127,7 +127,7 @@ class Watches:
         self._by_service: dict[str, dict[Watcher, None]] = {}
         self._barriers: list[_Barrier] = []
         self.coalesced = 0
-        """The number of times a slow reader received the latest state instead of each change."""
+        """The number of times that changes were coalesced because a watcher was too slow."""
 
     def __len__(self) -> int:
         return sum(map(len, self._by_service.values()))
@@ -156,8 +156,9 @@ class Watches:
         elif 0 < since <= self._catalog.revision:
             watcher.sent = watcher.seen = since
             self._bring_up(watcher)
-        # The client has no revision, or its revision is ahead of this node. The latter happens
-        # after a restore from backup, or if the revision came from a different registry.
+        # Send a full snapshot if the client has no revision, or if the client's revision is newer
+        # than this node's. A newer revision means that the registry was restored from a backup, or
+        # that the client last used a different registry.
         else:
             self._send_snapshot(watcher)
         return watcher
@@ -216,7 +217,7 @@ class Watches:
                 self.confirmed(watcher, watcher.sent)
 
     def bookmark(self) -> None:
-        """Send the current revision to all up-to-date watchers, so that they can resume from it."""
+        """Send the current revision to all up-to-date watchers, as a point to resume from later."""
         revision = self._catalog.revision
         for watchers in self._by_service.values():
             for watcher in watchers:
@@ -237,7 +238,8 @@ class Watches:
         """Wait until every watcher of a service has applied ``revision``.
 
         Returns:
-            The number of watchers, and how many of them had not confirmed by the timeout.
+            The total number of watchers, and the number that did not acknowledge the revision in
+            time.
         """
         watchers = [*self._by_service.get(service, ()), *self._by_service.get(ALL, ())]
         waiting = {w for w in watchers if (w.seen if w.confirms else w.sent) < revision}

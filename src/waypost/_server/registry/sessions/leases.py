@@ -26,24 +26,30 @@ from waypost.model import Attachment, Record, SessionId
 LEASE_PREFIX: Final = "lease:"
 """The id prefix of sessions that are kept alive by renewals instead of a connection.
 
-If the grace period of such a session is shorter than its lease, the session becomes suspect after
-one grace period without a renewal.
+Such a session becomes suspect if it is not renewed within its grace period, provided that the grace
+period is shorter than the lease.
 """
 PINGS_PER_LEASE: Final = 3
-"""The number of ping intervals per lease. With three, one lost ping does not expire a session."""
-API_RESPONSE_NS: Final = 1_000_000_000
-"""How long to wait before reconciling a changed session with the catalog.
+"""The number of ping intervals per lease.
 
-The API handler that attached or ended the session normally updates it much sooner. Reconciliation
-is only a fallback.
+With three intervals, a single lost ping does not cause the session to expire.
+"""
+API_RESPONSE_NS: Final = 1_000_000_000
+"""How long to wait before updating a tracked session to match a change in the catalog.
+
+The API handler that attached or ended the session normally updates the session much sooner. The
+delayed update is only a fallback.
 """
 _RETRY_NS: Final = 1_000_000_000
 """The delay before retrying a failed ``Suspect`` or ``Expire`` command.
 
-It is long enough for the cluster to elect a new leader.
+The delay gives the cluster time to elect a new leader.
 """
 _STALE_MAX: Final = 1_024
-"""The number of extra stale heap entries to tolerate, so that small heaps are rarely rebuilt."""
+"""The number of extra stale entries that are allowed before the heap is rebuilt.
+
+This allowance prevents frequent rebuilds of a small heap.
+"""
 
 
 Find = Callable[[SessionId], Session | None]
@@ -59,7 +65,7 @@ class SessionConnection(Protocol):
         ...
 
     def ping(self) -> None:
-        """Send a ping, which the client must respond to."""
+        """Send a ping to the client, which must respond to keep its session alive."""
         ...
 
     def session_moved(self) -> None:
@@ -71,9 +77,9 @@ class SessionConnection(Protocol):
         ...
 
     def superseded(self, record: Record, by: int) -> None:
-        """Notify the connection that one of its instances was replaced by another registration.
+        """Notify the client that a new registration has replaced one of its instances.
 
-        ``by`` is the incarnation of the new registration. It may equal the incarnation of
+        ``by`` is the incarnation of the new registration, and may equal the incarnation of
         ``record``.
         """
         ...
@@ -147,15 +153,15 @@ class OwnedSessions:
         connection: SessionConnection | None,
         now_ns: int,
     ) -> OwnedSession:
-        """Take ownership of a session and grant it a full lease."""
+        """Start tracking a session on this node, and start the session's lease."""
         held = OwnedSession(session, attachment, ttl_ms * 1_000_000, grace_ms * 1_000_000, now_ns)
         held.connection = connection
         before = self._held.get(session)
         if before is not None and before.connection not in (None, connection):
             before.connection.session_moved()
         self._held[session] = held
-        # Later log entries may already have changed the session, so compare it with the catalog on
-        # the next tick.
+        # Later log entries may already have changed the session. Queue the session, so that the
+        # next tick compares it with the catalog.
         self._unchecked.append(session)
         first_ns = min(held.ttl_ns // PINGS_PER_LEASE, _trusted_ns(held))
         self._push(held, held.last_contact_ns + first_ns)
@@ -212,7 +218,7 @@ class OwnedSessions:
             )
 
     def superseded(self, record: Record, by: int) -> None:
-        """Notify an instance's connection that another registration has replaced the instance."""
+        """Notify the client that registered an instance that a new registration has replaced it."""
         held = self._held.get(record.session)
         if held is not None and held.connection is not None:
             held.connection.superseded(record, by)
@@ -232,10 +238,10 @@ class OwnedSessions:
                 held.connection.session_expired()
 
     def disconnected(self, connection: SessionConnection, session: str, now_ns: int) -> None:
-        """Mark a session as suspect for its grace period after its connection has broken."""
+        """Handle a broken connection by marking its session as suspect for the grace period."""
         held = self._held.get(session)
         if held is None or held.connection is not connection:
-            return  # The session has already moved to another connection.
+            return  # Ignore the disconnect, because this connection no longer owns the session.
         held.connection = None
         held.deadline_ns = now_ns + min(held.grace_ns, held.ttl_ns)
         held.ttl_ns = 0
@@ -262,7 +268,7 @@ class OwnedSessions:
             held.deadline_ns += for_ns
 
     def renew_all(self, find: Find, now_ns: int) -> None:
-        """Grant every session a full lease after a period in which clients could not renew."""
+        """Restart all leases after a period in which clients could not renew them."""
         for held in self._held.values():
             held.last_contact_ns = now_ns
             session = find(held.id)
@@ -310,9 +316,10 @@ class OwnedSessions:
             self._forget_stale()
 
     def _forget_stale(self) -> None:
-        """Remove the heap entries of sessions that have ended or were attached again.
+        """Remove the heap entries of sessions that have ended or were reattached.
 
-        Such entries would otherwise stay in the heap until their deadline, which can be a day away.
+        Without this cleanup, each stale entry would stay in the heap until its deadline, which can
+        be up to a day later.
         """
         held = self._held
         self._heap = [

@@ -32,7 +32,7 @@ log = logging.getLogger("waypost.server")
 SWEEP_NS: Final = 1_000_000_000
 """The minimum interval between log entries that evict instances or expire tokens.
 
-It keeps the leader from proposing one on every tick.
+Without this limit, the leader could propose such an entry on every tick.
 """
 MOVE_NS: Final = 2_000_000_000
 """How often a node without a quorum redirects its clients to other nodes.
@@ -42,12 +42,13 @@ The interval gives the clients time to reconnect.
 STARTING_NS: Final = 8_000_000_000
 """How long a node waits after startup before it redirects clients.
 
-After a power failure all nodes start together, so no other node can serve the clients yet.
+After a power failure, all nodes start at the same time. Redirecting clients during that time is
+pointless, because the other nodes are not ready either.
 """
 
 
 class SessionOwner(Protocol):
-    """The parts of a node that ``Liveness`` uses."""
+    """The subset of the ``Node`` interface that ``Liveness`` needs."""
 
     @property
     def name(self) -> str:
@@ -99,7 +100,7 @@ class Liveness:
         self._lost_nodes.begin(now_ns)
 
     def reconcile(self, now_ns: int) -> None:
-        """Reconcile the owned sessions with those that the catalog assigns to this node."""
+        """Update the tracked sessions to match this node's sessions in the catalog."""
         catalog, name = self._node.catalog, self._node.name
         self.sessions.reconcile(catalog.sessions.find, self._sessions_of(name), now_ns)
 
@@ -114,8 +115,8 @@ class Liveness:
 
         The node could not receive renewals during that time.
         """
-        # After the event loop was blocked, the node appears to have lost its quorum until it has
-        # read the queued peer messages. Postpone redirecting clients to give it time to do so.
+        # After a stall, the node appears to have lost its quorum until it has read the queued peer
+        # messages. Postpone redirecting clients, so that the node can read those messages first.
         self._moved_ns = max(self._moved_ns, now_ns)
         self.sessions.stalled(for_ns, now_ns)
         self._lost_nodes.stalled(for_ns)
@@ -163,8 +164,8 @@ class Liveness:
 
     def _propose(self, command: Command) -> None:
         if self._node.is_cut_off and isinstance(command, Expire | Suspect):
-            # Don't suspect or expire a session without a quorum. Its client may have disconnected
-            # only because this node redirected it, so check again later.
+            # Don't suspect or expire a session while this node has no quorum. The client may have
+            # disconnected only because this node redirected it. Check the session again later.
             self.sessions.check_again(command.session, self._node.now_ns())
             return
         self._node.writes.offer(

@@ -1,10 +1,10 @@
-"""Expire the sessions of lost nodes on the leader, after a full lease has passed.
+"""Expire the sessions of unreachable nodes. This code runs on the leader.
 
 Only the node that holds a session's connection can detect whether the client is alive. If the
-leader loses contact with that node, it expires the node's sessions itself. Each session gets a full
-lease, counted from the last contact with the node or from the leader's election, whichever is
-later. A live client reconnects to another node in that time, and its new attachment turns the
-leader's ``Expire`` into a no-op.
+leader loses contact with that node, the leader expires the node's sessions. Each session first gets
+a full lease, counted from the last contact with the node or from the leader's election, whichever
+is later. A live client reconnects to another node in that time, and the leader's ``Expire`` command
+then has no effect.
 
 Time during which the leader was stalled is not counted. A leader without a quorum cannot commit any
 expirations.
@@ -18,12 +18,13 @@ from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 
 LOOK_NS: Final = 250_000_000
-"""How often the leader checks for unreachable nodes. This is half of the shortest lease."""
+"""How often the leader checks for unreachable nodes. The interval is half of the shortest lease."""
 LIST_AGAIN_NS: Final = 5_000_000_000
 """How often the leader reloads the list of an unreachable node's sessions.
 
-A delayed command may have added a session in the meantime. Reloading takes time proportional to the
-number of sessions, so it is not done on every check.
+A delayed command can still add a session to that node, so the list must be refreshed. Reloading
+takes time proportional to the number of sessions, so the leader does not reload the list on every
+check.
 """
 EXPIRED_AT_ONCE_MAX: Final = 1_000
 """The maximum number of sessions of one node that are expired in a single check.
@@ -33,7 +34,7 @@ The limit prevents the expirations from flooding the write queue.
 SILENT_NS: Final = 500_000_000
 """The time without contact after which the leader starts checking a node's sessions.
 
-It equals the shortest possible lease, so no session can be due earlier.
+The value equals the shortest possible lease, so no session can expire earlier.
 """
 
 
@@ -84,7 +85,7 @@ class LostNodes:
         self._lost.clear()
 
     def tick(self, now_ns: int) -> None:
-        """Expire the sessions whose node has been unreachable for longer than their lease."""
+        """Expire each session whose node has been unreachable for a full lease duration."""
         if now_ns - self._looked_ns < LOOK_NS:
             return
         self._looked_ns = now_ns

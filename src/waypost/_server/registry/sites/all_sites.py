@@ -18,7 +18,8 @@ from waypost.model import ServiceName
 _COMBINATIONS_MAX: Final = 64
 """The maximum number of merged views.
 
-Clients choose the combinations of sites, and each combination has its own caches.
+Each combination of sites that a client requests needs a separate view and caches, so the limit
+bounds memory use.
 """
 
 
@@ -42,7 +43,7 @@ class Sites:
         self.names = (own_name, *self.others)
         self._merged: dict[frozenset[str], MergedSites] = {}
         self.find = self.merged().lookups.find
-        """Resolve a name across sites, without checking grants."""
+        """Resolve a service name across sites, without checking permissions."""
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
         """Callbacks that receive the service names whose instances may have changed at any site."""
         for site in self.others.values():
@@ -86,7 +87,7 @@ class Sites:
             listener(names)
 
     def checksum(self, name: ServiceName) -> int:
-        """Return a checksum of a service's instances, which is equal on nodes with equal data."""
+        """Return a checksum of a service's instances, for comparing data between nodes."""
         found = self.find(name)
         catalogs = [site.catalog for site in found.sites]
         if found.includes_here:

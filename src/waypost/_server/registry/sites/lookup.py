@@ -42,7 +42,7 @@ class Lookup(msgspec.Struct, frozen=True):
     is_plain: bool
     """True if the result contains only local data and is unaffected by remote sites."""
     version: int
-    """A counter that increases with each change. It is only meaningful on this node."""
+    """A counter that increases with each change. Values from different nodes are not comparable."""
 
 
 class Lookups:
@@ -123,7 +123,7 @@ def _spills_to(name: ServiceName, here: ServiceEntry | None, sites: list[Site]) 
 
 
 def _rank(service: ServiceEntry | None, *, is_current: bool) -> int:
-    """Rank a service by its best instance. A lower rank is better."""
+    """Return the failover rank of a service, based on its healthiest instance. Lower is better."""
     if service is None:
         return _ABSENT
     if any(map(is_pickable, map(unpack, service.rows.values()))):
@@ -138,9 +138,9 @@ def _merged(
 ) -> ServiceEntry | None:
     """Merge the instances of the chosen sites, appending ``@SITE`` to duplicate ids.
 
-    The ids of sites that are not chosen are reserved as well, so that each id always refers to the
-    same instance. Otherwise, after a failover to another site, a retrying client could mistake a
-    healthy instance for the one that has just failed.
+    Instances at the remaining sites also count when duplicates are detected, so that an id always
+    refers to the same instance. Otherwise, after a failover to another site, a retrying client
+    could mistake a healthy instance for the instance that has just failed.
     """
     merged = ServiceEntry(name) if here is None else here.copy()
     taken = set(merged)

@@ -1,6 +1,6 @@
-"""A view of the local catalog in which names resolve across sites (see ``lookup.py``).
+"""A view of the local catalog in which service names resolve across sites (see ``lookup.py``).
 
-Its revisions serve only to invalidate caches and cannot be compared between nodes.
+The revisions of this view are used only to invalidate caches, and cannot be compared between nodes.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -114,9 +114,9 @@ class MergedCatalog:
 
 
 class _MergedHistory:
-    """The local change history, extended with the remote instances that names fall back to.
+    """The local change history, extended with the remote instances that are used for failover.
 
-    This node stores no history for remote sites, so their instances are always reported as new.
+    This node stores no history for remote sites, so remote instances are always reported as new.
     """
 
     def __init__(

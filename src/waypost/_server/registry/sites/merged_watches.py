@@ -20,14 +20,14 @@ from waypost._server.registry.sites.lookup import Lookups
 from waypost.model import ServiceName, resolvable
 
 RETRY_S: Final = 0.05
-"""The retry interval for a reader that could not accept its snapshot.
+"""The delay before retrying a snapshot that could not be sent to a watcher.
 
-It is short enough not to delay failover noticeably.
+The delay is short, so that failover is not noticeably slower.
 """
 REST: Final = 4
-"""The pause after a round of snapshots, as a multiple of the round's CPU time.
+"""The pause after sending a batch of snapshots, as a multiple of the CPU time that the batch took.
 
-This limits snapshots to a fifth of the CPU.
+With this value, sending snapshots uses at most a fifth of the CPU time.
 """
 
 
@@ -49,7 +49,7 @@ class MergedWatches:
         options: WatchOptions,
         begin_here: Callable[[Reader], Watcher],
     ) -> Watcher:
-        """Start a watch. ``begin_here`` starts the underlying watch of this site."""
+        """Start a watch across sites. ``begin_here`` starts the watch on the local site."""
         names = options.only if service == ALL else [service]
         if not names:
             return begin_here(reader)
@@ -64,7 +64,7 @@ class MergedWatches:
         return merging.watcher
 
     def forget(self, watcher: Watcher) -> None:
-        """Stop following other sites for a watch that has ended."""
+        """Stop sending changes from remote sites to a watcher that has ended."""
         if isinstance(reader := watcher.reader, _MergingReader):
             self._outdated.discard(reader)
             for name in self._by_name.keys() & reader.names:
@@ -73,7 +73,7 @@ class MergedWatches:
                     del self._by_name[name]
 
     def changed(self, names: Iterable[ServiceName]) -> None:
-        """Schedule snapshots for the watches on names whose resolution may have changed."""
+        """Schedule a snapshot for each watch on a service name whose instances may have changed."""
         for name in names:
             if name in self._by_name:
                 self._outdated |= self._by_name[name]
@@ -119,7 +119,7 @@ class _MergingReader:
         site.
         """
         self.holds_other_sites = False
-        """Whether the client reported that it has cached instances of other sites."""
+        """Whether the client reported that its cache contains instances from remote sites."""
         self._sent: dict[ServiceName, int] = {}
         """The result of ``_versions`` when the last snapshot was sent."""
 
@@ -140,8 +140,9 @@ class _MergingReader:
     def send_changes(self, batch: ChangeBatch) -> None:
         if self._versions() != self._sent:
             self.send_snapshot(batch.revision)
-        # For a single service with remote instances, the last snapshot is still current. A watch on
-        # several services receives all changes, and the wrapped reader filters them.
+        # Pass the changes on, unless the watch is for a single service that has failed over to a
+        # remote site. In that case, the last snapshot is still current. If the watch covers several
+        # services, the wrapped reader filters the changes.
         elif len(self.names) > 1 or not self._sent:
             self._reader.send_changes(batch)
 

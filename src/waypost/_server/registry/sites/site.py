@@ -1,10 +1,11 @@
-"""A read-only copy of another site's instances, together with its age.
+"""A read-only replica of a remote site's instances.
 
-``cluster/site_link.py`` keeps the copy up to date. It is an ordinary catalog without checks, keys
-or history, so the APIs serve it with the same code as the local site.
+``cluster/site_link.py`` keeps the replica up to date. The replica is an ordinary catalog without
+checks, keys or history, so the APIs can use the same code for local and remote sites.
 
-Invariants: Every record is tagged with the site's name. The catalog's revision never decreases. It
-equals the remote revision unless the site has lost its data or the link's grants have changed.
+Invariants: Every record is tagged with the site's name. The replica's revision never decreases.
+That revision equals the remote site's revision, unless the remote site has lost its data or has
+changed this node's permissions.
 """
 
 import time
@@ -51,7 +52,7 @@ class Site:
         self.as_of_ms = 0
         """The Unix time in milliseconds at which this replica was last up to date.
 
-        It is only set while the remote site is disconnected, and is 0 otherwise.
+        The value is 0 while the remote site is connected.
         """
         self.unready_reason = "The link has not connected yet."
         """The reason why the remote site is disconnected, or empty while it is connected."""
@@ -75,7 +76,7 @@ class Site:
             )
 
     def set_unready_reason(self, unready_reason: str) -> None:
-        """Mark the site as disconnected for a reason, or as connected if the reason is empty."""
+        """Record why the site is disconnected. An empty reason marks the site as connected."""
         has_turned = bool(unready_reason) != bool(self.unready_reason)
         self.unready_reason = unready_reason
         if has_turned:
@@ -85,7 +86,7 @@ class Site:
             self.on_change(self.catalog.service_names())
 
     def row_of(self, record: Record) -> Row:
-        """Encode a remote record, tagged with the site's name and without its session."""
+        """Encode a remote site's record, adding the site name and removing the session id."""
         instance = replace(record.instance, meta=record.instance.meta | {SITE_KEY: self.name})
         return pack(replace(record, instance=instance, session=""))
 

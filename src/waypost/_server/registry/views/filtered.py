@@ -1,7 +1,7 @@
 """A read view restricted to one principal's grants.
 
-Revisions, ages, counts and the cluster's members are the same for every principal. They show that
-something changed, but not which service or key.
+Revisions, data ages, counts and the list of cluster members are not filtered. These values reveal
+that something changed, but not which service or key.
 """
 
 import asyncio
@@ -29,7 +29,10 @@ def view_for(whole: ReadView, principal: Principal | None) -> ReadView:
 
 
 class FilteredView(ReadView):
-    """The part of another view that a principal may see. Grant changes take effect immediately."""
+    """A view that exposes only the data that a principal may see.
+
+    Changes to the principal's grants take effect immediately.
+    """
 
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
@@ -80,7 +83,8 @@ class FilteredView(ReadView):
         return self._filtered(self._whole.across_sites(always))
 
     def is_local(self, name: ServiceName) -> bool:
-        # Treat a hidden name like an unknown name, so that its existence is not revealed.
+        # Treat a service that the principal may not see as unknown, so that the result does not
+        # reveal whether the service exists.
         return self._whole.is_local(name) or not self.across_sites().catalog.shows(name)
 
     def locate(self, name: ServiceName) -> Location:
@@ -166,7 +170,7 @@ class FilteredView(ReadView):
 
 
 class _FilteredReader:
-    """Passes only the records and changes of visible services to a reader."""
+    """Wraps a watch reader and drops the events of services that the client may not see."""
 
     def __init__(self, reader: Reader, shows: Callable[[ServiceName], bool]) -> None:
         self._reader = reader
@@ -182,7 +186,7 @@ class _FilteredReader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
-        # If the reader may see none of the changes, send nothing. The next periodic bookmark
-        # updates its revision.
+        # If the reader may not see any of the changes, send nothing. The reader still receives the
+        # new revision with the next periodic bookmark message.
         if changes:
             self._reader.send_changes(ChangeBatch(batch.revision, changes))

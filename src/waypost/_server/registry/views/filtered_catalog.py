@@ -51,8 +51,8 @@ class FilteredCatalog:
         self._last_shown: ServiceName | None = None
         """The last service name that passed the permission check.
 
-        It is cached because a request checks the same name several times, and matching grants is
-        expensive.
+        The name is cached because one request checks the same service several times, and matching
+        grants is expensive.
         """
 
     @property
@@ -174,7 +174,10 @@ class _FilteredServices:
 
 
 class _FilteredNodes:
-    """The nodes with a visible instance, or all nodes if the identity may see all services."""
+    """A node table that contains only the nodes with an instance that the identity may see.
+
+    An identity that may see all services also sees all nodes.
+    """
 
     def __init__(self, whole: NodeReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
@@ -205,7 +208,7 @@ class _FilteredNodes:
 
 
 class _SomeEntries(Mapping[NodeName, NodeEntry]):
-    """A lazily filtered mapping of node entries, so that a lookup checks only one node."""
+    """A mapping of node entries that checks visibility on access instead of filtering up front."""
 
     def __init__(
         self, whole: Mapping[NodeName, NodeEntry], shows: Callable[[NodeName], bool]
@@ -255,7 +258,7 @@ class _FilteredChecks:
         return [key for key in self._whole.owners(node, check_id) if self._catalog.shows(key[0])]
 
     def _shown(self, states: Iterable[CheckState]) -> States:
-        """Return the check states, redacting those that the identity may not change."""
+        """Return the check states, hiding secrets in checks that the identity may not change."""
         shows = self._catalog.shows_checks
         return tuple(each if shows(each.service) else _without_secrets(each) for each in states)
 
@@ -295,7 +298,7 @@ class _FilteredKeys:
 
 
 class _FilteredLockSessions:
-    """The lock sessions that an identity may close, which are usually its own."""
+    """A lock session table that contains only the sessions that an identity may close."""
 
     def __init__(self, whole: LockSessionReader, identity: Identity) -> None:
         self._whole = whole

@@ -1,6 +1,6 @@
 """Look up instances by a property, such as their host, without scanning the catalog.
 
-The index is built on first use and then updated through a watch. Its entries are only hints, so
+The index is built on first use and then updated through a watch. Index entries can be stale, so
 each lookup verifies that the instance still has the property.
 """
 
@@ -16,7 +16,10 @@ from waypost.model import InstanceKey, Record
 
 _Key = TypeVar("_Key", bound=Hashable)
 _SPARE: Final = 1_024
-"""The number of additional stale index entries to tolerate, so a small index is rarely rebuilt."""
+"""The number of extra stale entries that are allowed before the index is rebuilt.
+
+This allowance prevents frequent rebuilds of a small index.
+"""
 
 
 class InstanceIndex(Generic[_Key]):
@@ -33,10 +36,10 @@ class InstanceIndex(Generic[_Key]):
 
     def _begin_anew(self) -> None:
         self._hints: dict[_Key, InstanceKey | dict[InstanceKey, None]] = {}
-        """The instances for each value.
+        """A mapping from each property value to the instances that have that value.
 
-        A single instance is stored without a dict, because that is the common case and the dicts
-        would dominate memory use.
+        Most values belong to only one instance. Such an instance is stored directly instead of in a
+        nested dict, which saves a lot of memory.
         """
         self._added = 0
         """The number of instances indexed since the last rebuild, including removed instances."""
@@ -49,7 +52,7 @@ class InstanceIndex(Generic[_Key]):
         return self.find_at_once(key)
 
     def find_at_once(self, key: _Key) -> list[Record]:
-        """Return the matching instances without yielding, even if the index must be built first."""
+        """Return the matching instances synchronously, building the index first if necessary."""
         for _ in self._building:
             pass
         hints, found = self._hints.pop(key, {}), list[Record]()
@@ -61,7 +64,7 @@ class InstanceIndex(Generic[_Key]):
         return found
 
     def close(self) -> None:
-        """Discard the index and stop watching. The next lookup rebuilds it."""
+        """Discard the index and stop watching the catalog. The next lookup rebuilds the index."""
         if self._stop is not None:
             self._stop()
             self._stop = None
@@ -78,7 +81,7 @@ class InstanceIndex(Generic[_Key]):
             self._begin_anew()
 
     def send_bookmark(self, revision: int) -> None:
-        """Ignore the bookmark, because it carries no changes."""
+        """Ignore a bookmark message, which contains only a revision and no changes."""
 
     def _build(self) -> Iterator[None]:
         if self._stop is None:

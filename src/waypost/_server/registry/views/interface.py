@@ -1,8 +1,8 @@
 """The interface through which the APIs read the registry.
 
-``ReadView`` has no state. Its concrete methods use only its abstract members, so a view that
-filters the abstract members filters everything, and a new abstract member cannot be used until
-``FilteredView`` implements it.
+``ReadView`` has no state, and its concrete methods use only its abstract members. A subclass that
+filters the abstract members therefore filters every read. A new abstract member cannot be used
+until ``FilteredView`` implements it.
 """
 
 import asyncio
@@ -28,9 +28,10 @@ WAIT_STEP_S: Final = 0.01
 The interval is short because replication usually takes only milliseconds.
 """
 WAIT_STEPS: Final = 20
-"""The number of polls before the read fails.
+"""The number of times a read polls for a minimum revision before it fails.
 
-A healthy follower catches up much sooner, so the client should then try another node.
+A healthy follower catches up in far fewer polls. If this node does not catch up, the client should
+try another node.
 """
 
 
@@ -66,9 +67,10 @@ class Location(Protocol):
 
 
 class ReadView(ABC):
-    """The registry as one principal sees it, at one site or across sites.
+    """A read-only view of the registry for one principal, covering one site or several.
 
-    Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries.
+    If the principal may not see a service or key, reading it by name raises ``Denied``, and lists
+    omit it.
     """
 
     # The node and its freshness
@@ -91,7 +93,7 @@ class ReadView(ABC):
     @property
     @abstractmethod
     def revision(self) -> Revision:
-        """The revision of the log that results reflect."""
+        """The log revision that this view's data corresponds to."""
 
     @property
     @abstractmethod
@@ -119,11 +121,11 @@ class ReadView(ABC):
     @property
     @abstractmethod
     def catalog(self) -> CatalogReader:
-        """The current catalog. Read this property again after each ``await``."""
+        """The current catalog, which may be replaced during an ``await``. Do not cache it."""
 
     @abstractmethod
     def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
-        """Return whether a service is known, and its matching records ordered by id."""
+        """Return whether a service exists, and the service's matching records ordered by id."""
 
     @abstractmethod
     def summary(self, service: ServiceName) -> ServiceSummary:
@@ -131,7 +133,7 @@ class ReadView(ABC):
 
     @abstractmethod
     def resolve_encoded(self, request: Resolve) -> bytes:
-        """Return an encoded ``Resolved`` without waiting, or raise ``TooStale``."""
+        """Return an encoded ``Resolved`` message immediately, or raise ``TooStale``."""
 
     # Watches
 
@@ -139,7 +141,10 @@ class ReadView(ABC):
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
-        """Bring a reader up to date, then send it each change. An empty name means all services."""
+        """Start a watch, which brings ``reader`` up to date and then sends it each change.
+
+        An empty service name selects all services.
+        """
 
     @abstractmethod
     def end_watch(self, watcher: Watcher) -> None:
@@ -151,7 +156,7 @@ class ReadView(ABC):
 
     @abstractmethod
     def resume_watch(self, watcher: Watcher) -> None:
-        """Send a reader the changes that it missed while it was slow."""
+        """Resume a watch whose buffer was full, and send the changes that were skipped."""
 
     @abstractmethod
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
@@ -164,14 +169,17 @@ class ReadView(ABC):
     @property
     @abstractmethod
     def key_waits(self) -> KeyWaits:
-        """The change notifications for keys, lock sessions and events. They carry no data."""
+        """The subscriptions that wake requests when keys, lock sessions or events change.
+
+        The notifications contain no data.
+        """
 
     # Sites
 
     @property
     @abstractmethod
     def site_names(self) -> tuple[str, ...]:
-        """This site's name followed by the other sites' names, or empty if there are no others."""
+        """The names of the local site and then the remote sites, or empty without remote sites."""
 
     @abstractmethod
     def at_site(self, name: str) -> "ReadView":
@@ -191,7 +199,7 @@ class ReadView(ABC):
 
     @abstractmethod
     def locate(self, name: ServiceName) -> Location:
-        """Return the sites that a name resolves to. This requires other sites to be configured."""
+        """Return the sites that a service name resolves to. Remote sites must be configured."""
 
     @abstractmethod
     def checksum(self, name: ServiceName) -> int:
@@ -241,8 +249,8 @@ class ReadView(ABC):
     async def has_reached(self, revision: Revision, wait_s: float = 0.0) -> bool:
         """Wait until this node has reached a revision that a client saw on another node.
 
-        Return False if the cluster itself has not reached that revision. The registry was then
-        recreated or restored from a backup, and the client must discard its cached state.
+        Return False if the revision does not exist in the cluster. This means that the registry was
+        recreated or restored from a backup, so the client must discard its cached state.
 
         Raises:
             TooStale: No quorum responded in time, so it is unknown whether the revision exists.
@@ -278,7 +286,7 @@ class ReadView(ABC):
         return Services(self.revision, self.age_ms, self.source, summaries)
 
     async def list_from(self, min_revision: Revision = 0) -> Services:
-        """List the services at ``min_revision`` or later, yielding to the event loop."""
+        """List the services as of ``min_revision`` or later, without blocking the event loop."""
         await self.make_fresh(Resolve("", min_revision=min_revision))
         self.admit("list")
         listed = Services(self.revision, self.age_ms, self.source, [])
@@ -288,6 +296,6 @@ class ReadView(ABC):
         return listed
 
     def listen(self, service: ServiceName, reader: Reader) -> Callable[[], None]:
-        """Send a reader each change from now on. Call the returned function to stop."""
+        """Send a service's future changes to ``reader``. Return a function that unsubscribes."""
         watcher = self.begin_watch(service, reader, self.revision, WatchOptions())
         return partial(self.end_watch, watcher)

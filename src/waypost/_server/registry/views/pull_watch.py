@@ -20,10 +20,14 @@ from waypost._server.registry.views.interface import ReadView
 FEEDS_MAX: Final = 1024
 """The maximum number of event streams per node.
 
-One identity may open half of them, so that it cannot use up the node's connections.
+A single identity may open at most half of this number, so that streams remain available to other
+clients.
 """
 _PENDING_CHANGES_MAX: Final = 256
-"""The number of buffered changes at which a reader counts as slow. It bounds memory per stream."""
+"""The number of buffered changes at which delivery to a stream is paused.
+
+The limit bounds the memory use of each stream.
+"""
 
 
 class FeedSnapshot(msgspec.Struct, frozen=True):
@@ -32,7 +36,7 @@ class FeedSnapshot(msgspec.Struct, frozen=True):
 
 
 FeedItem = FeedSnapshot | Changes | int
-"""A snapshot, a batch of changes, or the revision of a bookmark."""
+"""An item in a feed: a snapshot, a batch of changes, or the current revision if nothing changed."""
 
 
 class Feed:
@@ -47,7 +51,10 @@ class Feed:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the buffer is full, which pauses delivery until the reader empties it."""
+        """Whether the buffer is full.
+
+        If so, delivery pauses until the reader has emptied the buffer.
+        """
         return self._pending_changes >= _PENDING_CHANGES_MAX
 
     def send_snapshot(self, revision: int, records: Records) -> None:
@@ -86,8 +93,9 @@ async def follow(
 ) -> AsyncGenerator[FeedItem, None]:
     """Yield a snapshot or the changes after ``since``, and then each later change.
 
-    An empty name follows all services, with snapshots restricted to ``only`` if that is not
-    empty. A slow reader gets the latest state instead of every change in between.
+    An empty service name selects all services. In that case, a nonempty ``only`` restricts the
+    services in snapshots. If the reader is slow, intermediate changes are skipped and only the
+    latest state is yielded.
     """
     reads.admit("watch")
     if not await reads.has_reached(since):

@@ -20,7 +20,7 @@ from waypost.model import Query, Record, Revision, ServiceName, Source
 
 
 class LocalView(ReadView):
-    """The view of this site's catalog. Subclasses override only where services come from."""
+    """The view of the local site's catalog. Subclasses change only the source of service data."""
 
     def __init__(self, node: Node, sites: Sites | None) -> None:
         self._node = node
@@ -28,8 +28,7 @@ class LocalView(ReadView):
         self._responses: ResponseCache = node.observers.responses
         self._watches: Watches = node.observers.watches
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        """The revision, age and encoded leading fields of the last ``Resolved``, cached for reuse.
-        """
+        """The cached header of the last ``Resolved`` message, as (revision, age, encoded bytes)."""
         self._local = self
         self._at_site: dict[str, ReadView] = {}
         self._across: dict[frozenset[str], ReadView] = {}
@@ -105,8 +104,8 @@ class LocalView(ReadView):
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
-        # If the client has cached instances of remote sites, start from revision 0. This forces a
-        # full snapshot, which is the only way to remove them from its cache.
+        # If the client's cache contains instances from remote sites, start from revision 0. That
+        # forces a full snapshot, which is the only way to remove those instances from the cache.
         return self._begin(service, reader, 0 if options.holds_other_sites else since, options)
 
     def _begin(
@@ -228,7 +227,7 @@ class SiteView(LocalView):
 
 
 class MergedView(LocalView):
-    """A view that falls back to remote sites. Its ``revision`` is that of the local log."""
+    """A view that falls back to remote sites. ``revision`` still refers to the local log."""
 
     def __init__(self, local: LocalView, merged: MergedSites) -> None:
         super().__init__(local._node, local._sites)
@@ -264,5 +263,5 @@ class MergedView(LocalView):
 
 def _shown_age(age_ms: int) -> str:
     if age_ms == AGE_UNKNOWN_MS:
-        return "This node has not reached a leader yet and its data may be of any age"
+        return "This node has not contacted a leader yet, so its data may be arbitrarily old"
     return f"This node's data may be {age_ms} ms old"

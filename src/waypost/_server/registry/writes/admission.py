@@ -15,14 +15,16 @@ from waypost.errors import Overloaded
 COMMANDS_WAITING_MAX: Final = 65_536
 """The maximum number of pending commands.
 
-It is large enough for a burst of registrations, and small enough to limit the queueing delay.
+The limit is large enough for a burst of registrations, and small enough to keep the queueing delay
+short.
 """
 BYTES_WAITING_MAX: Final = 64 << 20
 """The maximum total size of pending commands, which bounds the write queue's memory."""
 BACKUPS_MAX: Final = 2
 """The maximum number of concurrent backups.
 
-A second backup may start before the first has finished, but each one uses additional memory.
+The value lets a second backup start before the first has finished. It is no higher because each
+backup uses additional memory.
 """
 
 Kind = Literal["deregister", "register", "watch", "list"]
@@ -34,7 +36,8 @@ _SHARE: Final[dict[Kind, float]] = {
 }
 """The queue utilization at which each kind of request is rejected.
 
-Deregistrations are rejected last, because losing one sends traffic to a stopped instance.
+Deregistrations are rejected last. If a deregistration fails, consumers keep sending traffic to a
+stopped instance.
 """
 
 

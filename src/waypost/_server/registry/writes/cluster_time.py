@@ -10,9 +10,9 @@ would lose one replication delay every time.
 
 
 class ClusterTime:
-    """The source of timestamps for one leader.
+    """Generates the cluster timestamps that a leader writes into log entries.
 
-    Invariant: The result of ``stamp`` never decreases, even if its argument does.
+    Invariant: The result of ``stamp`` never decreases, even if ``now_ns`` decreases.
     """
 
     __slots__ = ("_base_ms", "_highest_ms", "_since_ns")

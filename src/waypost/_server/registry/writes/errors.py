@@ -32,7 +32,7 @@ def refusal(failure: BaseException | None, *, is_writable: bool, is_in_doubt: bo
 
 
 def unapplied(applied: int, error: Exception) -> WaypostError:
-    """Build the error for a node that cannot apply the entry after index ``applied``."""
+    """Build the error for a failure to apply the log entry that follows index ``applied``."""
     if isinstance(error, msgspec.MsgspecError):
         return CorruptData(
             f"Log entry {applied + 1} cannot be decoded ({error}) because a newer version wrote "

@@ -49,21 +49,21 @@ The node cannot read responses during a stall, so the stall does not count towar
 value is ten times the tick interval, which is well above normal jitter.
 """
 UNDER_WAY_MAX: Final = 16
-"""The maximum number of frames in flight.
+"""The maximum number of ``Forward`` frames that may be waiting for the leader's response.
 
-At ``PART_BYTES_MAX`` each, one follower can fill at most half of the leader's queue for forwarded
-writes.
+Each frame has at most ``PART_BYTES_MAX`` bytes, so one follower can fill at most half of the
+leader's queue for forwarded writes.
 """
 PARTS_MAX: Final = 2_048
-"""The maximum number of writes per frame, so that decoding a frame does not stall the leader."""
+"""The maximum number of writes per frame. Decoding a larger frame could stall the leader."""
 PART_BYTES_MAX: Final = 1 << 20
-"""The maximum payload of a frame. It matches the size limit of one log entry."""
+"""The maximum payload size of a frame. The value equals the size limit of one log entry."""
 
 Send = Callable[[int, int, bytes], bool]
 
 
 class _Sent:
-    """A batch of writes that was sent to a leader and awaits a response."""
+    """A batch of writes that was sent to the leader and has not been acknowledged yet."""
 
     __slots__ = ("leader", "proposal", "sent_ns", "since_ns")
 
@@ -138,10 +138,13 @@ class Forwarding:
     # Responses from the leader
 
     def forwarded(self, message: Forwarded, applied: int) -> None:
-        """Handle a committed batch. Its writes complete once this node has applied the entry."""
+        """Handle the leader's confirmation that a batch was committed.
+
+        The writes in the batch complete once this node has applied the corresponding log entry.
+        """
         sent = self._sent.pop(message.request_id, None)
         if sent is None:
-            return  # The batch has already timed out or completed.
+            return  # Ignore the response, because the batch has already timed out or completed.
         if message.index <= applied:
             self._respond(sent.proposal, message)
         else:
@@ -149,7 +152,7 @@ class Forwarding:
             heapq.heappush(self._committed, entry)
 
     def forward_failed(self, message: ForwardFailed) -> None:
-        """Retry or fail a batch that the leader rejected or could not confirm."""
+        """Retry or fail a batch that the leader rejected or whose outcome is unknown."""
         sent = self._sent.pop(message.request_id, None)
         if sent is None:
             return
@@ -198,7 +201,8 @@ class Forwarding:
     def take_all(self) -> Proposal:
         """Remove and return all unsent and retryable writes.
 
-        This is called when the node becomes the leader and can append the writes itself.
+        The node calls this method when it becomes the leader, because it can then append the writes
+        itself.
         """
         self.leader_lost()
         return self.take_open()
@@ -231,7 +235,7 @@ class Forwarding:
         """Fail the queued writes because no leader accepted them in time.
 
         A write that was never sent fails with ``Unavailable``. A write that was sent to a previous
-        leader may have been applied, so it fails with ``TimedOut``.
+        leader fails with ``TimedOut``, because that leader may have applied it.
         """
         waiting, self._open = self._open, Proposal()
         uncertain, unsent = Proposal(), Proposal()
@@ -254,10 +258,10 @@ class Forwarding:
         )
 
     def _repeat_or_fail(self, sent: _Sent) -> None:
-        """Handle a batch whose outcome is unknown.
+        """Retry or fail the writes of a batch whose outcome is unknown.
 
-        Writes with an origin can be deduplicated, so they are queued again. All other writes fail
-        with ``TimedOut``.
+        Writes that have a deduplication id (``Origin``) are safe to retry and are queued again. All
+        other writes fail with ``TimedOut``.
         """
         uncertain, repeatable = Proposal(), Proposal()
         proposal = sent.proposal
@@ -302,7 +306,7 @@ class Forwarding:
 
 
 class RemoteOwner:
-    """Collects the outcomes of one ``Forward`` frame and sends them back to the follower."""
+    """Collects the results of a batch of forwarded writes and sends them to the follower."""
 
     __slots__ = ("_index", "_missing", "_outcomes", "_request_id", "_revisions", "_send", "_src")
 

@@ -1,6 +1,6 @@
-"""Provide a future for each awaited write, and fail it if the commit times out.
+"""Provide a future for each pending write, and fail the future if the write times out.
 
-All writes share one timer, because a timer per write would cost more than a small write itself.
+All writes share one timer, because creating a timer costs more than processing a small write.
 """
 
 import asyncio
@@ -11,7 +11,10 @@ from waypost._protocol.wire import Outcomes
 from waypost.errors import TimedOut, WaypostError
 
 WRITE_TIMEOUT_S: Final = 5.0
-"""The overall timeout for a write. It covers the wait for a leader plus one forwarding attempt."""
+"""The overall timeout for a write.
+
+The value allows time to wait for a leader and to forward the write to that leader once.
+"""
 
 
 class AwaitedWrites:

@@ -1,9 +1,11 @@
-"""Route writes to the open batch if this node may append, and to the leader otherwise.
+"""Batch a node's writes, and append them to the log or forward them to the leader.
 
-The open batch grows while the previous batch is being written to disk, and is appended as soon as
-that write finishes. Pending writes are rerouted when the leader changes. A write that definitely
-did not reach the log is retried. A write with an unknown outcome is retried only if it has an
-origin, which guarantees that it takes effect once.
+New writes collect in an open batch while the previous batch is being written to disk. The open
+batch is appended as soon as the disk write finishes.
+
+Pending writes are rerouted when the leader changes. A write that definitely did not reach the log
+is retried. A write with an unknown outcome is retried only if it has a deduplication id
+(``Origin``), which prevents the write from being applied twice.
 
 Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 """
@@ -23,11 +25,15 @@ from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
 from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
 
 RETRY_S: Final = 0.005
-"""The delay before rejected writes are retried. It avoids a busy loop but adds little latency."""
+"""The delay before rejected writes are retried.
+
+The delay is long enough to avoid a busy loop, and short enough to add little latency.
+"""
 FORWARDED_BYTES_MAX: Final = 32 << 20
 """The queue size above which the leader rejects forwarded writes.
 
-It is half of the admission limit, which leaves room for the leader's own clients.
+The value is half of the limit for all pending writes, which leaves room for clients that are
+connected directly to the leader.
 """
 
 
@@ -74,8 +80,9 @@ class WriteQueue:
     ) -> None:
         """Queue a write and report its outcome to ``owner``.
 
-        ``part`` is the encoded form of ``commands``. ``origin`` identifies the write for
-        deduplication, so that it takes effect only once even if it is resubmitted on another node.
+        ``part`` is the encoded form of ``commands``. ``origin`` is a deduplication id, which
+        ensures that the write takes effect only once even if the client resubmits it to another
+        node.
         """
         if self.failure is not None:
             owner.failed(request_id, self.failure)
@@ -88,7 +95,7 @@ class WriteQueue:
             self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Schedule a flush for the end of this event loop iteration, if there is work to do."""
+        """Schedule a flush for the end of this event loop iteration, if any writes are queued."""
         log = self._log
         if self._is_flush_due or log is None:
             return
@@ -113,7 +120,10 @@ class WriteQueue:
             log.append(payload, batch_id)
 
     def cluster_ms(self, now_ns: int) -> int:
-        """Return the cluster time, continuing from the highest timestamp applied on this node."""
+        """Return the current cluster time in milliseconds.
+
+        The result is never earlier than the latest timestamp that this node has applied.
+        """
         applied_ms = self._replica.catalog.now_ms
         if self._time is None or applied_ms > self._time.stamp(now_ns):
             self._time = ClusterTime(applied_ms or self._wall_ms(), now_ns)
@@ -126,9 +136,9 @@ class WriteQueue:
         before = self.leads, self.leader_nid
         led, self.leads = self.leads, log.can_append
         leader = log.leader_nid
-        # With the etcd engine, every node appends directly and there is no leader. After a switch
-        # to etcd, the previous leader is still running and will respond to the writes that were
-        # forwarded to it, so those writes must not be retried.
+        # With the etcd engine, there is no leader and every node appends directly. After a switch
+        # to etcd, the former leader is still running and will respond to the writes that were
+        # forwarded to it. Do not retry those writes.
         every_node_appends = self.leads and not leader
         if led and not self.leads and replica.has_open_batch:
             forwarding.take_back(replica.take_open())
@@ -156,7 +166,7 @@ class WriteQueue:
         self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
 
     def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
-        """Retry or fail a batch that the log did not confirm.
+        """Retry or fail a batch that the log failed to commit.
 
         If ``is_certain`` is false, the outcome is unknown and the batch may still be applied.
         """

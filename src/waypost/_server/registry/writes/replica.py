@@ -1,9 +1,9 @@
-"""Apply committed writes to the catalog and deliver the outcomes to their owners.
+"""Apply committed writes to the catalog, and report the outcome of each write to its submitter.
 
-An API encodes a write once and adds both the bytes and the commands to the open batch. The batch
-grows while the previous one is in flight, and then becomes one log entry. When the entry is
-committed, this node applies its in-memory copy, while other nodes decode the entry. Outcomes are
-matched to writes by position, which avoids a future per command.
+An API encodes a write once, and adds both the encoded and the decoded commands to the open batch.
+The open batch grows while the previous batch is in flight, and then becomes one log entry. When the
+entry is committed, this node applies the commands that it still has in memory, while other nodes
+decode the entry. Outcomes are matched to writes by position, which avoids a future per command.
 
 Invariants: Every write gets exactly one ``completed`` or ``failed`` call. Each entry is applied
 exactly once, in index order. A transaction is always the last write in its entry.
@@ -33,17 +33,19 @@ from waypost.model import Revision
 BATCH_BYTES_MAX: Final = 1 << 20
 """The size limit of a log entry, which bounds the time to replicate and apply one entry.
 
-Writes that do not fit go into the next entry. A single larger write gets an entry of its own.
+Writes that do not fit go into the next entry. A write that exceeds the limit by itself is stored in
+a separate entry.
 """
 
 
 class Owner(Protocol):
-    """The submitter of a write, which receives its outcome."""
+    """The object that submitted a write and is notified of the write's outcome."""
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Handle a write that was committed at ``revision``, with one outcome per command.
 
-        A duplicate write receives the revision and outcomes of the original.
+        If the write was a duplicate, the arguments are the revision and outcomes of the original
+        write.
         """
         ...
 
@@ -55,8 +57,8 @@ class Owner(Protocol):
 Commands = list[Command] | range
 """The decoded commands of a write.
 
-The compiled extension applies writes directly from their bytes. If it is in use, only the number of
-commands is needed, and a range of that length is used instead of the list.
+The compiled extension applies writes directly from their bytes and needs only the number of
+commands. When the extension is in use, a ``range`` of that length replaces the list.
 """
 Item = tuple[bytes, Commands, Owner, int, Origin | None, str]
 """One queued write: its bytes, commands, owner, request id, origin and protocol.
@@ -66,7 +68,7 @@ A plain tuple is the cheapest type to create and unpack on this hot path.
 
 
 class Proposal:
-    """The writes of one open or in-flight batch."""
+    """A batch of writes that is being collected or is waiting to be committed."""
 
     __slots__ = ("items",)
 
@@ -83,7 +85,7 @@ class Proposal:
 
     @property
     def origins(self) -> list[Origin | None]:
-        """The origin of each write, or an empty list if no write has an origin."""
+        """The deduplication id of each write, or an empty list if no write has such an id."""
         origins = list(map(itemgetter(4), self.items))
         return origins if any(origins) else []
 
@@ -110,24 +112,24 @@ class Proposal:
         return sum(map(len, self.commands)), sum(map(len, self.parts))
 
     def completed(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
-        """Deliver each write's outcomes to its owner."""
+        """Report the outcomes of each write to the write's submitter."""
         for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
             _, _, owner, request_id, _, _ = item
             owner.completed(request_id, revision, came)
 
     def failed(self, error: WaypostError) -> None:
-        """Deliver an error to the owner of each write."""
+        """Report an error to the submitter of each write."""
         for _, _, owner, request_id, _, _ in self.items:
             owner.failed(request_id, error)
 
 
 class Replica:
-    """The catalog and the writes that are waiting to be applied to it."""
+    """A node's copy of the catalog, together with the writes that are waiting to be applied."""
 
     def __init__(self, catalog: Catalog) -> None:
         self.catalog = catalog
         self.waiting_commands = 0
-        """The number of pending commands, which admission control limits."""
+        """The number of pending commands. Admission control uses this count to detect overload."""
         self.waiting_bytes = 0
         self._open = Proposal()
         self._sealed: dict[int, tuple[Proposal, LogBatch]] = {}
@@ -149,8 +151,9 @@ class Replica:
     ) -> None:
         """Add a write to the open batch.
 
-        ``part`` is the encoded form of ``commands``. ``origin`` identifies the write for
-        deduplication, so that it takes effect only once even if it is resubmitted on another node.
+        ``part`` is the encoded form of ``commands``. ``origin`` is a deduplication id, which
+        ensures that the write takes effect only once even if the client resubmits it to another
+        node.
         """
         self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
@@ -179,9 +182,9 @@ class Replica:
         return self._last_batch_id, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
 
     def committed(self, index: int, payload: bytes | memoryview, batch_id: int) -> Applied:
-        """Apply the entry at ``index``, and complete its writes if this node proposed it.
+        """Apply the log entry at ``index``, and complete any local writes that it contains.
 
-        ``batch_id`` is 0 for an entry from another node or from before a restart.
+        ``batch_id`` is 0 if the entry was proposed by another node or before this node restarted.
         """
         if batch_id == 0:
             return apply_entry(self.catalog, index, decode_batch(payload))
@@ -234,9 +237,10 @@ class Replica:
 def _up_to_a_transaction(parts: list[Commands]) -> int | None:
     """Return the number of writes up to and including the first transaction, or None.
 
-    A transaction must be the last write in its log entry. It returns the revisions of the keys that
-    it set, and clients use them for compare-and-set. All writes in an entry share one revision, so
-    if a later write in the entry set the same key, the comparison would wrongly succeed.
+    A transaction must be the last write in its log entry. A transaction returns the revisions of
+    the keys that it set, and clients use those revisions for compare-and-set. All writes in an
+    entry share one revision. If a later write in the entry changed the same key, a compare-and-set
+    would not detect that change.
     """
     kinds = [type(part[-1]) if part else None for part in parts]
     return kinds.index(Transact) + 1 if Transact in kinds else None

@@ -1,1 +1,1 @@
-"""Sync backends, with one module per type of registry, named after its URL scheme."""
+"""Sync backends. Each module supports one type of registry and is named after its URL scheme."""

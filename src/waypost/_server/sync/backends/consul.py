@@ -30,18 +30,24 @@ from waypost.model import NO_PORT, Health
 
 NODE: Final = "waypost-sync"
 WAIT_S: Final = 20
-"""Wait time of a blocking query. It is short so that an unresponsive Consul is detected quickly."""
+"""The maximum time that Consul may hold a blocking query.
+
+A short wait time lets the sync detect an unresponsive Consul server quickly.
+"""
 PAUSE_S: Final = 0.25
-"""Pause between blocking queries, which limits the request rate when Consul changes constantly."""
+"""The pause between blocking queries.
+
+The pause limits the request rate when Consul's catalog changes constantly.
+"""
 _INDEX: Final = "X-Consul-Index"
 _SERVICES: Final = "catalog/services"
 _TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
 _NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
 _NO_TAG: Final = {"tag": f"{NODE}:none"}
-"""A query filter that matches nothing, for requests that only need the index header.
+"""A tag filter that matches nothing, for requests that only need Consul's index header.
 
-``_NO_NODE`` has the same purpose. Consul applies a tag filter before it looks up nodes and checks,
-which makes the query cheap.
+Consul applies a tag filter before it looks up nodes and checks, so such a query is cheap.
+``_NO_NODE`` is a similar filter for nodes.
 """
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
@@ -98,7 +104,7 @@ class _Known(msgspec.Struct, frozen=True):
 
     index: str = ""
     entries: dict[int, BackendEntry] = {}
-    """The entries by the hash of their JSON, so that unchanged rows are not decoded again."""
+    """The decoded entries, keyed by a hash of their JSON, so that each is decoded only once."""
 
 
 class ConsulBackend(HttpBackend):
@@ -107,12 +113,13 @@ class ConsulBackend(HttpBackend):
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
         self._known: dict[str, _Known] = {}
         self._responses: dict[str, tuple[str, bytes]] = {}
-        """The latest index and body of each blocking query."""
+        """The Consul index and response body that each blocking query last returned."""
 
     async def watch(self) -> None:
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
-        # Disable compression, which takes Consul more time than it saves in transfer.
+        # Disable compression, because compressing a response takes Consul longer than sending it
+        # uncompressed.
         self.headers["Accept-Encoding"] = "identity"
         await self._require_read_access()
         self._known, has_changed = {}, asyncio.Event()
@@ -128,7 +135,8 @@ class ConsulBackend(HttpBackend):
     async def _require_read_access(self) -> None:
         """Raise ``Unauthenticated`` if Consul's ACLs do not allow reading the catalog.
 
-        Consul returns an empty catalog instead of an error in that case.
+        This explicit check is needed because Consul returns an empty catalog instead of an error
+        when access is denied.
         """
         _, nodes = await self._get("catalog/nodes", {})
         # Consul's own servers are always in the catalog, so an empty list means that access was
@@ -173,8 +181,8 @@ class ConsulBackend(HttpBackend):
             self.show(old, new)
 
     def _names(self) -> set[str]:
-        # Consul lists names that differ only in case separately, but service queries are
-        # case-insensitive. Keep one spelling of each name, so that no instance is read twice.
+        # Consul's service list is case-sensitive, but its service queries are case-insensitive.
+        # Keep only one spelling of each name, so that no instance is read twice.
         names = {
             name.lower(): name for name in sorted(_decode_names(self._responses[_SERVICES][1]))
         }
@@ -186,7 +194,7 @@ class ConsulBackend(HttpBackend):
     async def _get_services(
         self, names: list[str], query: dict[str, str], take: Callable[[str, str, bytearray], None]
     ) -> None:
-        """Fetch the services, and call ``take`` with the name, index and response body of each."""
+        """Fetch the named services, and pass each name, index and response body to ``take``."""
 
         def take_response(number: int, response: PipelinedResponse) -> None:
             if response.status != 200:
@@ -220,7 +228,8 @@ class ConsulBackend(HttpBackend):
             raise Unavailable("The server does not appear to be Consul. Check the address.")
         denies = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
         if denies and "X-Consul-Token" not in self.headers and response.content.strip() == b"{}":
-            # Consul 1.14 returns an empty service list instead of rejecting the request.
+            # If the token is missing, Consul 1.14 returns an empty service list instead of
+            # rejecting the request.
             raise Unauthenticated(
                 "Consul lists no services without an ACL token. Provide a token file."
             )
@@ -237,8 +246,8 @@ class ConsulBackend(HttpBackend):
         service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))
         body: dict[str, object] = {
             "Node": NODE,
-            # Consul requires a node address, but never uses this one because each service has its
-            # own.
+            # Consul requires a node address. This placeholder is never used, because each synced
+            # service specifies an address.
             "Address": "127.0.0.1",
             "Service": msgspec.to_builtins(service),
             "Check": check | {"Name": f"Health in {copy.path[0]}", "ServiceID": service.id},
@@ -295,10 +304,10 @@ def _whole(weight: float | None) -> int:
 
 
 def _id_of(copy: BackendEntry) -> str:
-    """Return a Consul service id for a synced instance that is unique on the sync's node.
+    """Return a unique Consul service id for a synced instance.
 
-    Consul ids are case-insensitive, so a hash is used as the prefix unless the instance's key is
-    lowercase.
+    The id is normally prefixed with the service name. Consul ids are case-insensitive, so if the
+    instance's key is not lowercase, a hash is used as the prefix to avoid collisions.
     """
     name = copy.instance.service
     return f"{name if copy.key.islower() else digest(name + copy.key)}~{copy.key}"

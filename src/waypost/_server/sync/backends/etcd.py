@@ -35,9 +35,9 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import Instance
 
 KEYS_PER_PAGE: Final = 2_000
-"""Keys per range request in the initial read, which keeps each response to a moderate size."""
+"""The number of keys per range request in the initial read. Paging keeps the responses small."""
 _DYNAMO: Final = "dynamo"
-"""The metadata key that preserves a Dynamo worker's full record."""
+"""The metadata key under which the original etcd value of a Dynamo worker is stored."""
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
@@ -157,7 +157,8 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
 
 def _to_grpc(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
-    # Write the metadata as a string, because grpc-go requires a comparable Go value.
+    # Write the metadata as a string, because grpc-go compares metadata values and Go cannot compare
+    # maps.
     endpoint = _Endpoint(address_of(instance), msgspec.json.encode(flat_meta(instance)).decode())
     return f"{copy.spelling or instance.shown_service}/{instance.id}", msgspec.json.encode(endpoint)
 

@@ -27,9 +27,15 @@ from waypost.errors import Invalid
 from waypost.model import Record
 
 LEASE_S: Final = 7 * 24 * 3600
-"""The lease duration of a synced instance. It is long enough to survive an outage of the sync."""
+"""The lease duration of a synced instance.
+
+The lease is long, so that instances stay registered while the sync process is down.
+"""
 _NOT_IN_XML_NAME: Final = re.compile(r"^(?=[0-9.-])|[^A-Za-z0-9_.-]")
-"""Characters to replace in metadata keys, which become element names in Eureka's XML format."""
+"""Matches the characters that are not valid in an XML element name.
+
+Eureka's XML format uses metadata keys as element names, so these characters are replaced in keys.
+"""
 
 
 class _Application(msgspec.Struct, frozen=True):
@@ -38,7 +44,7 @@ class _Application(msgspec.Struct, frozen=True):
 
 class _Applications(msgspec.Struct, frozen=True):
     application: list[_Application] | _Application = []
-    """Older servers return a single application without the enclosing list."""
+    """The applications. If there is only one, older servers return an object instead of a list."""
 
 
 class _Response(msgspec.Struct, frozen=True):
@@ -82,8 +88,8 @@ class EurekaBackend(HttpBackend):
         return _entry_of(_fields_of(copy))
 
     async def put(self, copy: BackendEntry) -> None:
-        # Set a current timestamp, because Eureka ignores a registration that is older than the one
-        # it already has.
+        # Set a current timestamp, because Eureka ignores a registration whose timestamp is older
+        # than that of the existing registration.
         fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
         await self.request("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
 
@@ -106,8 +112,8 @@ def _fields_of(copy: BackendEntry) -> bodies.Fields:
     instance = replace(copy.instance, meta=flat_meta(copy.instance))
     record = Record(instance, copy.health, 0, "", False, "", 0)
     status = bodies.status_of(record, is_resolvable=copy.is_pickable)
-    # Use DOWN instead, because a registration request cannot switch an existing Eureka instance
-    # between UP and OUT_OF_SERVICE.
+    # Report OUT_OF_SERVICE as DOWN, because a registration request cannot switch an existing Eureka
+    # instance between UP and OUT_OF_SERVICE.
     if status == "OUT_OF_SERVICE":
         status = "DOWN"
     info = bodies.info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)

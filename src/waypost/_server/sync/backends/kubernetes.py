@@ -41,7 +41,9 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import NO_PORT, Health
 
 LIST_EVERY_S: Final = 120.0
-"""How often to list all slices again, because a dead watch is indistinguishable from an idle one.
+"""How often to list all EndpointSlices again.
+
+A broken watch looks the same as a watch without events, so the sync cannot rely on the watch alone.
 """
 _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"

@@ -41,10 +41,11 @@ from waypost.model import NACOS_NAME_KEY, Record, dotted_name
 RENEW_S: Final = 30.0
 """How often synced instances are registered again to keep them from expiring.
 
-Nacos drops a client after three idle minutes, regardless of the configured timeouts.
+Nacos removes a client's instances after three minutes of inactivity, regardless of the configured
+timeouts.
 """
 NAMES_PER_PAGE: Final = 500
-"""Service names per list request. Large pages keep the number of requests per poll low."""
+"""The number of service names per list request. Large pages reduce the requests per poll."""
 _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
@@ -136,8 +137,9 @@ class NacosBackend(HttpBackend):
                 with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
-        # Also query every service from the previous poll. If the service list changes while it is
-        # being paginated, a name can be skipped, and its instances would appear to be gone.
+        # Also query every service from the previous poll. If the service list changes between
+        # pages, a service can be missing from the list, and its instances would wrongly be treated
+        # as removed.
         known: dict[NacosName, list[BackendEntry]] = {}
         owners: dict[str, NacosName] = {}
         for service, each in self.services.items():
@@ -151,7 +153,8 @@ class NacosBackend(HttpBackend):
                 with self.reading(name):
                     names.add(read_name(self._namespace, group, name))
         # Nacos names are case-sensitive, but Waypost names are not. If several Nacos names differ
-        # only in case, one gets the plain Waypost name and the others get a hashed name.
+        # only in case, one of them maps to the normal Waypost name, and the others map to names
+        # that include a hash.
         for found in sorted(names, key=lambda each: each.name, reverse=True):
             owners.setdefault(found.plain, found)
         self._owners = owners
@@ -208,9 +211,10 @@ class NacosBackend(HttpBackend):
         return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        # Do not write draining instances. If one were marked as disabled, Nacos would hide it from
-        # the sync. If it were marked as unhealthy, Nacos could still return it to consumers. Do not
-        # write unhealthy Dubbo instances either, because Dubbo clients ignore the health flag.
+        # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
+        # disabled instances from the sync, and may still return unhealthy instances to consumers.
+        # Do not write unhealthy Dubbo instances either, because Dubbo clients ignore the health
+        # flag.
         is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
         if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
             return None
@@ -224,8 +228,8 @@ class NacosBackend(HttpBackend):
             return await super().write(steps)
 
     async def _renew(self, entry: BackendEntry) -> None:
-        # Skip instances that were written recently. ``entry`` may be older than that write, and
-        # registering it again would revert the change.
+        # Skip instances that were written recently. ``entry`` may predate that write, so
+        # registering ``entry`` again would revert the write.
         async with self._writing:
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
@@ -252,7 +256,7 @@ class NacosBackend(HttpBackend):
         """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
 
         A provider may have registered that address since the last poll, and the sync must not
-        overwrite its registration.
+        overwrite the provider's registration.
         """
         return [
             each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)

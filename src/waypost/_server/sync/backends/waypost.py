@@ -36,9 +36,12 @@ from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownSe
 from waypost.model import InstanceId, Record, ServiceName, is_pickable, validate_instance
 
 CONNECT_S: Final = 3.0
-"""Connection timeout. It is short so that the sync quickly moves on to the next node."""
+"""The connection timeout. A short timeout lets the sync quickly try the next node."""
 CONFIRM_S: Final = 2.0
-"""The interval between linearizable reads, which are a cheap way to detect a partitioned node."""
+"""How often the sync sends a linearizable read to check that the node still has a quorum.
+
+These reads are cheap, so a short interval is acceptable.
+"""
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
 
 
@@ -63,9 +66,9 @@ class WaypostBackend(Backend):
         try:
             await self._confirm_freshness()
             if not self.is_named:
-                # Name the registry after its cluster id, which is the same on all nodes. An
-                # in-memory registry gets a new id on each start, so it keeps the name derived from
-                # its URL.
+                # Name the registry after its cluster id, which all of its nodes share. An in-memory
+                # registry gets a new cluster id on each start, so in that case keep the name that
+                # was derived from the URL.
                 status = wire.decode_status(await connection.request(wire.STATUS))
                 self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
                 self.is_named = True
@@ -73,7 +76,8 @@ class WaypostBackend(Backend):
             connection.on_going = lambda: connection.abort(
                 "The node asked its clients to reconnect to another node."
             )
-            # A watch produces events but no response, so this future only completes with an error.
+            # A watch request produces events but no response, so this future completes only if the
+            # watch fails.
             watch = connection.start_request(wire.WATCH, wire.encode(wire.Watch("")))
             try:
                 while not watch.done():
@@ -196,18 +200,18 @@ def _commands(step: SyncStep) -> list[ClientCommand]:
     # the source registry already provides the health status.
     is_described = "mcp-0" in instance.meta or "a2a-0" in instance.meta
     commands: list[ClientCommand] = [RegisterChecked(register, ()) if is_described else register]
-    # Set the health explicitly, because registering an instance again does not clear its draining
-    # status.
+    # Set the health explicitly, because a draining instance remains draining when it is registered
+    # again.
     if step.action == "update":
         commands.append(SetHealth(instance.service, instance.id, health, why))
     return commands
 
 
 def _connection_string(location: Location) -> ConnectionString:
-    """Build the connection string for a location.
+    """Build the Waypost connection string for a registry URL.
 
-    The token file contains a token or a full connection string. Addresses in the URL take
-    precedence.
+    The token file may contain either a token or a full connection string. Addresses in the URL take
+    precedence over addresses in the token file.
     """
     token, addresses = location.token(), ",".join(location.addresses)
     if not token:

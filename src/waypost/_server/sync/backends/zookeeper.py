@@ -44,12 +44,14 @@ errors = import_module("kazoo.exceptions")
 logging.getLogger("kazoo").setLevel(logging.CRITICAL)
 
 CONNECT_S: Final = 5.0
-"""Connection timeout. It is shorter than kazoo's default of 15 s, so outages are reported sooner.
+"""The connection timeout.
+
+The value is shorter than kazoo's default of 15 s, so that outages are reported sooner.
 """
 NODE_BYTES_MAX: Final = 100_000
-"""Maximum size of a znode's path and data.
+"""The maximum combined size of a znode's path and data.
 
-It is well below the 1 MB request limit, above which ZooKeeper closes the connection.
+ZooKeeper closes the connection if a request exceeds 1 MB, so this limit is well below that size.
 """
 _SPRING_CLASS: Final = "org.springframework.cloud.zookeeper.discovery.ZookeeperInstance"
 _URI_PARTS: Final = [
@@ -70,8 +72,8 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
     waypost: dict[str, str] = {}
     """The metadata of a synced instance.
 
-    It is stored outside ``payload``, because Curator ignores unknown fields but rejects a payload
-    of an unknown class.
+    The metadata is stored outside ``payload``, because Curator ignores unknown fields but rejects a
+    payload of an unknown class.
     """
 
 
@@ -103,7 +105,7 @@ class ZookeeperBackend(SingleWrites):
             await asyncio.to_thread(lambda: (client.stop(), client.close()))
 
     async def _watch(self) -> None:
-        """Read the tree, then reread each znode whose watch fires, until the connection is lost."""
+        """Read all znodes, and then reread each changed znode until the connection is lost."""
         loop, fired = asyncio.get_running_loop(), asyncio.Queue[str | None]()
 
         def notify(event: object) -> None:
@@ -147,8 +149,8 @@ class ZookeeperBackend(SingleWrites):
         if depth == 2:
             for child in (*(children - before), *(before - children)):
                 self._take(child, b"" if child in children else None)
-        # Read only the new children. Each existing child has its own watch, which fires if the
-        # child is deleted.
+        # Read only the new children. The existing children are already being watched, so their
+        # deletion is detected separately.
         else:
             await for_each(children - self._entries.keys() - self._children.keys(), self._read)
 
@@ -217,7 +219,10 @@ async def _call(method: Callable[..., Any], path: str, *more: object, **options:
 
 
 def _shown(path: str) -> str:
-    """Return the path with any Dubbo URL replaced by its hash, since it may contain credentials."""
+    """Return a znode path that is safe to log.
+
+    Dubbo URLs may contain credentials, so any URL in the path is replaced with a hash.
+    """
     parent, providers, url = path.partition("/providers/")
     return f"{parent}{providers}{url and digest(url)}"
 
@@ -262,8 +267,8 @@ def _from_dubbo(path: str) -> BackendEntry:
     if found is None:
         raise Invalid("The znode name is not a URL.")
     protocol, address, location, query = found.groups()
-    # Do not URL-decode the parameters. Dubbo encodes the URL as a whole, and it was already decoded
-    # above.
+    # Do not URL-decode the individual parameters. Dubbo encodes the URL as a whole, and the code
+    # above has already decoded the URL.
     meta = {key: value for key, _, value in (p.partition("=") for p in query.split("&")) if key}
     service = meta.pop(_SERVICE_KEY, "")
     if not service:
