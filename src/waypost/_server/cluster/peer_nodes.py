@@ -89,7 +89,7 @@ class Cluster:
         engine.attach(self)
 
     def join(self) -> None:
-        """Start a task that asks to join the cluster once this node has caught up with the log."""
+        """Start a task that sends a join request once this node has caught up with the log."""
         self._tasks.append(asyncio.create_task(self.membership.join()))
 
     async def close(self) -> None:
