@@ -140,7 +140,7 @@ class Superseded(Rejected):
 
 
 class TooOld(Rejected):
-    """A write was retried so late that the registry no longer knows its outcome.
+    """The write was retried too late, so the registry cannot determine whether it was applied.
 
     Read the current state instead of retrying again.
     """
@@ -270,17 +270,21 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
 
 def with_cause(problem: str, cause: object) -> str:
-    """Join a problem, given without a final period, and its cause into full sentences.
+    """Combine a problem and its cause into one error message.
 
-    A cause that consists of full sentences follows the problem. A phrase, such as "connection
-    refused", follows a colon.
+    ``problem`` must not end with a period. If the cause is a full sentence, it is appended as a
+    separate sentence. If the cause is a phrase, such as "connection refused", it is appended after
+    a colon.
     """
     text = str(cause)
     return f"{problem}. {text}" if text.endswith((".", "?")) else f"{problem}: {text}."
 
 
 def none_of(value: str, allowed: Iterable[str]) -> str:
-    """Return full sentences that list the allowed values and suggest the closest match."""
+    """Build the error message for a value that is not one of the allowed values.
+
+    The message lists the allowed values and suggests the closest match.
+    """
     choices = tuple(allowed)
     listed = ", ".join(filter(None, choices))
     return f"{value[:80]!r} is not one of {listed}.{did_you_mean(value, choices)}"

@@ -45,14 +45,17 @@ InstanceKey = tuple[ServiceName, InstanceId]
 """The identity of an instance, which stays the same across incarnations."""
 SessionId = str
 Revision = int
-"""The log index of a change. Revisions increase across all services, and watches resume from them.
+"""The position of a change in the registry's log.
+
+All services share one increasing sequence of revisions. A watch uses its last revision to resume
+after a reconnect.
 """
 Attachment = NewType("Attachment", int)
 """A fencing token that is assigned each time a session is attached to a connection.
 
 A higher number invalidates all earlier attachments of the same session. Numbers from different
-sessions are not comparable. The numbers are allocated in the same way as incarnations, so they can
-exceed the current revision after one write has registered many instances.
+sessions are not comparable. An attachment number is not a revision, and may be greater than the
+current revision.
 """
 
 Health = Literal["starting", "passing", "warning", "critical", "draining"]
@@ -64,11 +67,17 @@ Source = Literal["leader", "follower", "cache", "disk"]
 """The origin of a result: a registry node, or the client's in-memory or on-disk cache."""
 
 ID_CHARS_MAX = 128
-"""The maximum length of an instance id. A generated id with a typical host name fits easily."""
+"""The maximum length of an instance id.
+
+The limit leaves room for generated ids, which include the service name and the host name.
+"""
 HOST_CHARS_MAX = 253
-"""The maximum length of a host, which is that of a DNS name (RFC 1035)."""
+"""The maximum length of a host name. DNS has the same limit (RFC 1035)."""
 TEXT_CHARS_MAX = 253
-"""The maximum length of a zone, version, node name or metadata key. Any DNS name fits."""
+"""The maximum length of a zone, version, node name or metadata key.
+
+The limit is high enough that any DNS name can be used as a value.
+"""
 META_PAIRS_MAX = 64
 """The maximum number of metadata pairs per instance. Consul has the same limit."""
 META_VALUE_CHARS_MAX = 512
@@ -86,9 +95,9 @@ If an instance has this key, only the total size of its metadata is limited.
 NACOS_ALIAS_KEY = "nacos.alias"
 """The ``meta`` key for a second service name under which Nacos clients find the instance."""
 NACOS_META_CHARS_MAX = META_PAIRS_MAX * META_VALUE_CHARS_MAX
-"""The maximum total metadata size of a Nacos instance.
+"""The maximum total metadata size of an instance that was registered through the Nacos API.
 
-It equals the combined size of the metadata values that any other instance may have.
+The limit equals the total size of the metadata values that are allowed for a regular instance.
 """
 SITE_KEY = "waypost-site"
 """The ``meta`` key that holds the site name of an instance from another site."""
@@ -100,26 +109,38 @@ Its value is the Unix time of the last contact with the site, in milliseconds.
 AT_SITE = "\0"
 """The separator that joins a service name and a site name. Service names cannot contain it."""
 WEIGHT_MAX = 65_535
-"""The largest weight, which fits the 16-bit weight field of a DNS SRV record."""
+"""The maximum weight of an instance. Weights must fit in the 16-bit field of a DNS SRV record."""
 WHY_CHARS_MAX = 512
-"""The maximum length of the reason for a health state.
+"""The maximum length of the text that explains an instance's health state.
 
-The limit is low because the reason is sent to every watcher.
+The text is sent to every watcher, so the limit is low.
 """
 TTL_MS_MIN = 500
-"""The shortest lease. With a shorter one, a brief pause or a lost packet could evict an instance.
+"""The shortest allowed TTL.
+
+With a shorter TTL, a brief pause or a lost packet could cause an instance to be evicted.
 """
 TTL_MS_MAX = 24 * 3600 * 1000
-"""The longest lease. An instance that needs more should be registered as permanent."""
-TTL_MS_DEFAULT = 10_000
-"""The default lease. It outlasts brief stalls, but removes a hung provider within seconds."""
-GRACE_MS_DEFAULT = 2_000
-"""The default grace period, for which a session survives after its connection breaks.
+"""The longest allowed TTL.
 
-It gives the client enough time to reconnect to another node.
+To keep an instance registered for longer without contact, register it as permanent.
+"""
+TTL_MS_DEFAULT = 10_000
+"""The default TTL of an instance's lease.
+
+The TTL is long enough to tolerate brief stalls, and short enough that a hung provider is removed
+within seconds.
+"""
+GRACE_MS_DEFAULT = 2_000
+"""The default grace period, which is how long a session survives after its connection breaks.
+
+The period gives the client enough time to reconnect to another node.
 """
 INSTANCES_PER_SERVICE_MAX = 100_000
-"""The maximum number of instances per service. It protects the registry from a faulty provider."""
+"""The maximum number of instances per service.
+
+The limit protects the registry from a faulty provider that keeps registering new instances.
+"""
 NO_PORT = 1
 """The placeholder port for an instance that was registered without a port.
 
@@ -134,13 +155,19 @@ _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 _match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
 
-# Values that many instances share are cached, because a lookup is four times faster than
-# validation.
+# Cache the values that have passed validation. Many instances share the same values, and a cache
+# lookup is four times faster than validating a value again.
 _valid_services: dict[str, ServiceName] = {}
 _CACHED_NAMES = 4_096
-"""The size at which a validation cache is cleared, so that clients cannot exhaust memory."""
+"""The maximum number of entries in a validation cache.
+
+A full cache is cleared, so clients cannot exhaust memory by sending many distinct values.
+"""
 _CACHED_NAME_CHARS = 256
-"""The longest service name that is cached. Longer names would make the cache too large."""
+"""The maximum length of a service name in the validation cache.
+
+Longer names are not cached, because they would use too much memory.
+"""
 _valid_hosts: set[str] = set()
 _valid_texts: set[str] = {""}
 _valid_keys: set[str] = set()

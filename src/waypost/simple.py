@@ -59,7 +59,7 @@ PORTS: Final = {"http": 80, "https": 443}
 CHOSEN_MAX: Final = 4096
 """The maximum number of provider URLs that a consumer remembers from ``get_service_url``.
 
-The limit bounds memory use as providers come and go.
+The limit keeps the URLs of removed providers from accumulating in memory.
 """
 SCHEME: Final = "scheme"
 """The metadata key for the scheme of a provider's URL."""
@@ -400,11 +400,11 @@ class ServiceProvider:
 
 
 class _Http:
-    """Two HTTP clients, created on first use: one with keep-alive and one without.
+    """A pair of lazily created HTTP clients, one with keep-alive and one without.
 
-    A server may close an idle connection just as a request is sent on it, and the client cannot
-    know whether the request was processed (RFC 9112, section 9.3.1). Only a request that can be
-    retried may therefore use keep-alive.
+    A server may close an idle connection just as the client sends a request. The client then cannot
+    determine whether the request was processed (RFC 9112, section 9.3.1). Keep-alive is therefore
+    used only for requests that are safe to retry.
     """
 
     def __init__(self) -> None:
@@ -412,7 +412,7 @@ class _Http:
         self._lock = threading.Lock()
 
     def client(self, *, keep_alive: bool) -> "httpx2.Client":
-        """Return one of the clients. Both are thread-safe."""
+        """Return the thread-safe HTTP client with the requested keep-alive setting."""
         return self._made()[0 if keep_alive else 1]
 
     def close(self) -> None:
@@ -438,18 +438,18 @@ class _Http:
 
 
 class _Choice(NamedTuple):
-    """The provider that ``get_service_url`` last returned for a URL origin (scheme and address)."""
+    """The provider that ``get_service_url`` most recently picked for one scheme, host and port."""
 
     service: LiveService
     endpoint: Endpoint
     is_ambiguous: bool
-    """Whether a provider of another service has the same URL origin."""
+    """Whether a provider of another service has the same scheme, host and port."""
 
 
 class _ProviderCall(SyncCall["httpx2.Response"]):
-    """An HTTP request that is first sent to the chosen provider, and may be retried on others.
+    """An HTTP request that is sent to the chosen provider and may fail over to other providers.
 
-    It follows the same retry rules as the client integrations.
+    The retry rules are the same as in the httpx and requests integrations.
     """
 
     status_field = "status_code"

@@ -17,11 +17,14 @@ from waypost._protocol.ip import is_loopback
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 CONNECT_S: Final = 3.0
-"""The timeout for connecting to one node. It is generous because these requests are not retried."""
+"""The timeout for connecting to one node.
+
+Administrative requests are not retried, so the timeout is generous.
+"""
 CHANGE_S: Final = 30.0
 """The timeout for a membership or access change.
 
-It is long because adding a node includes waiting for that node to catch up with the log.
+Adding a node includes waiting for the new node to catch up with the log, so the timeout is long.
 """
 
 
@@ -105,7 +108,8 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
 async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:
     """Send a request and return the response body.
 
-    ``see`` is the command that the timeout error suggests for checking the outcome.
+    If the request times out, the error message advises the user to run the command given in ``see``
+    to check whether the change was applied.
     """
     connection = await _reach(server)
     try:
@@ -114,7 +118,7 @@ async def _request(server: str, kind: int, request: object, *, see: str) -> byte
     except TimeoutError:
         raise TimedOut(
             f"The node did not respond within {CHANGE_S:g} s, but the change may still be "
-            f"applied. Check '{see}'."
+            f"applied. Run '{see}' to check."
         ) from None
     finally:
         connection.abort("request completed")

@@ -18,7 +18,8 @@ from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 MOVE_AFTER_MS: Final = 500
 """How long a node may keep returning errors before the client switches to another node.
 
-A leader election normally finishes within this time, so it does not trigger a failover.
+A leader election normally finishes within this time, so the errors during an election do not
+trigger a failover.
 """
 
 
@@ -28,7 +29,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
     base_ms: int
     """The upper bound of the first delay."""
     cap_ms: int
-    """The limit at which the upper bound stops doubling."""
+    """The largest value that the upper bound of the delay can grow to."""
     min_ms: int = 0
     """A fixed amount that is added to every delay."""
 
@@ -45,14 +46,18 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000, min_ms=25)
-"""The backoff for writes and session attachment. The minimum delay prevents a busy loop."""
+"""The backoff for retrying writes and session attach requests.
+
+The minimum delay prevents the retries from turning into a busy loop.
+"""
 
 
 class Retry:
-    """Schedules retries of an operation until it succeeds.
+    """Schedules retries of an operation until the operation succeeds.
 
-    Brief failures are retried on the same node, because an election finishes sooner than a
-    failover. Failures that last longer than ``MOVE_AFTER_MS`` trigger a failover.
+    At first, the operation is retried on the same node. Most failures are caused by a leader
+    election, and waiting for the election is faster than switching nodes. If the failures last
+    longer than ``MOVE_AFTER_MS``, the client fails over to another node.
 
     Invariant: ``error`` is None if and only if ``failures`` is 0.
     """

@@ -58,7 +58,7 @@ def _waits_for(
 
 
 class _Living(Generic[_Wrapped]):
-    """Wraps an object that belongs to a client, and recreates it after a fork."""
+    """A wrapper that recreates a client-owned object, such as a watch, after a fork."""
 
     def __init__(self, client: "ForkSafeClient", create: Callable[[ClientCore], _Wrapped]) -> None:
         self._registry = client.registry
@@ -487,7 +487,10 @@ def current_core(registry: Registry | BlockingRegistry) -> ClientCore:
 
 
 class ForkSafeClient:
-    """Opens an asyncio client on first use, and opens another one in a forked child."""
+    """A holder that lazily opens one asyncio client per process.
+
+    A forked child cannot use its parent's client, so the child gets a new client on first use.
+    """
 
     def __init__(self, options: ConnectOptions) -> None:
         self._options = options
@@ -516,7 +519,7 @@ class ForkSafeClient:
             return self._registry
 
     def abandon_in_child(self) -> None:
-        """Discard the parent's client after a fork, so that the child opens its own."""
+        """Discard the inherited client after a fork, so that the child opens a new client."""
         self._lock = threading.Lock()  # Another thread may have held the lock during the fork.
         self._registry = None
 
@@ -569,7 +572,7 @@ class BlockingRegistration:
         effect.
         """
         if os.getpid() == self._pid:
-            with suppress(Unavailable):  # If the client is closed, there is nothing left to do.
+            with suppress(Unavailable):  # Ignore the error if the client is already closed.
                 client_loop_of(self._registration).wait(self._registration.leave())
 
     def __enter__(self) -> Self:

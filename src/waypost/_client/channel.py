@@ -31,15 +31,19 @@ from waypost.model import Revision
 log = logging.getLogger("waypost.client")
 
 RETIRE_S: Final = 1.0
-"""How long a replaced connection waits for outstanding responses, which normally take milliseconds.
+"""How long to keep the old connection open for outstanding responses after switching nodes.
+
+Responses normally arrive within milliseconds, so one second is enough.
 """
 HAND_OVER_S: Final = 5.0
-"""How long the old connection stays open while the new node attaches the session.
+"""How long the old connection stays open while the client moves its session to the new node.
 
-This leaves time for a leader election.
+The timeout is long enough for a leader election to finish.
 """
 CLOSE_S: Final = 1.0
-"""How long ``close`` waits for buffered data to be sent. It is short so that exit is not delayed.
+"""How long ``close`` waits for buffered data to be sent.
+
+The timeout is short so that closing the client does not delay process exit.
 """
 MOVE_WITHIN_S: Final = 0.1
 """The maximum random delay before switching to another node.
@@ -52,9 +56,10 @@ STILL_HERE_S: Final = 1.0
 The delay limits connection churn while no other node is available.
 """
 SPREAD_S: Final = 2.0
-"""The average delay before a new client reconnects to a random cluster member to balance the load.
+"""The average delay before a new client reconnects to a randomly chosen cluster member.
 
-Short-lived clients exit before then, so they never open a second connection.
+Reconnecting spreads clients evenly across the nodes. The delay lets short-lived clients exit
+without opening a second connection.
 """
 
 
@@ -151,10 +156,11 @@ class Channel:
         return unreachable(self._failover.whys)
 
     async def elsewhere(self, than: Connection, *, able: bool = False) -> Connection:
-        """Open a second connection to a different node. The caller must close it.
+        """Open a second connection to a different node. The caller must close the new connection.
 
-        The node that the current node recommended is tried first. If ``able`` is set, nodes without
-        a leader are skipped, because they cannot serve requests that need a quorum.
+        If the current node has recommended another node, that node is tried first. If ``able`` is
+        True, nodes that have no leader are skipped, because they cannot serve requests that need a
+        quorum.
         """
         whys: dict[Address, str] = {}
         others = self._failover.others
@@ -221,7 +227,10 @@ class Channel:
                 await self._stay(connection)
 
     async def _stay(self, connection: Connection) -> None:
-        """Use a connection, switching nodes on request, until the current connection is lost."""
+        """Use ``connection``, and return when the client is disconnected.
+
+        If a failover is requested in the meantime, switch to another node without disconnecting.
+        """
         self._use(connection)
         while True:
             first: list[asyncio.Future[str] | asyncio.Future[None]]
@@ -277,8 +286,9 @@ class Channel:
                 connection.retire(RETIRE_S)
 
         late = self._loop.call_later(HAND_OVER_S, end)
-        # The listener sends its first requests later in this event loop iteration. Defer the wait
-        # so that it includes those requests.
+        # The listener sends its first requests on the new connection later in this event loop
+        # iteration. Call wait_for_responses() in the next iteration, so that it also waits for
+        # those requests.
         self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
     def _still_here(self, connection: Connection) -> None:
@@ -302,7 +312,10 @@ class Channel:
         self._notify_waiters()
 
     def _warn_of_end(self, left_ms: int) -> None:
-        """Schedule a warning before the token expires. A ``left_ms`` of 0 means no expiry."""
+        """Schedule a warning that the token is about to expire.
+
+        ``left_ms`` is the token's remaining lifetime, or 0 if the token never expires.
+        """
         if self._token_warning is not None:
             self._token_warning.cancel()
         if left_ms:

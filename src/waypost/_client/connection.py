@@ -41,24 +41,28 @@ from waypost.errors import (
 )
 
 UNDER_WAY_MAX: Final = 1024
-"""The maximum number of requests in flight. It matches the node's per-connection write limit."""
-SILENT_PINGS: Final = 2
-"""The number of ping intervals without incoming data after which a node is considered unresponsive.
+"""The maximum number of requests in flight.
 
-The client sends a ping after the first interval, so the response is overdue after the second.
+The node allows the same number of concurrent writes per connection.
+"""
+SILENT_PINGS: Final = 2
+"""The number of ping intervals without incoming data after which a node counts as unresponsive.
+
+The client sends a ping after one idle interval, and then allows one more interval for the response.
 """
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
 TLS_PATIENCE: Final = 3
 """The factor by which the connect timeout is multiplied for TLS connections.
 
-When a node fails, its clients all reconnect and their TLS handshakes queue up on the other nodes. A
-client that timed out too early would lose its place in that queue.
+When a node fails, all of its clients reconnect at the same time, and their TLS handshakes queue up
+on the remaining nodes. The longer timeout lets a client wait for its turn instead of starting over.
 """
 TIMEOUT_STEPS: Final = 4
-"""The number of intervals into which ``_response_timeout`` divides a timeout.
+"""The number of consecutive timers that ``_response_timeout`` splits a timeout into.
 
-If this process stalls, the stall counts as only one interval, or a quarter of the timeout.
+If this process stalls, only the current timer expires. With four timers, a stall therefore uses up
+at most a quarter of the timeout.
 """
 _HTTP_PORT: Final = (
     "That is an HTTP port, but this client uses the native protocol. Connect to the native port, "
@@ -121,7 +125,7 @@ class Connection(asyncio.Protocol):
         self.opened_at = self.last_contact_at = self._last_sent_at = loop.time()
         """Timestamps on the event loop's clock, in seconds."""
         self._missed_s = 0.0
-        """How long this process was stalled since it last received data from the node."""
+        """The total time for which this process has been stalled since the node last sent data."""
         self._look_at = 0.0
         """The scheduled time of the next liveness check."""
         self._silent_pings = SILENT_PINGS
@@ -164,7 +168,7 @@ class Connection(asyncio.Protocol):
         return future
 
     def send_write(self, write_id: int, body: bytes) -> None:
-        """Send a write. If the response arrives on this connection, ``on_written`` receives it."""
+        """Send a write request. The response is passed to the ``on_written`` callback."""
         if self.is_open:
             self._written.add(write_id)
             self.send_frame(wire.WRITE, write_id, body)
@@ -194,7 +198,7 @@ class Connection(asyncio.Protocol):
     def was_only_slow(self) -> None:
         """Double the time after which this node is considered unresponsive.
 
-        This is called when a node that appeared to be down turns out to be merely slow.
+        The channel calls this method when a node that seemed to be down starts responding again.
         """
         self._silent_pings *= 2
 
@@ -205,7 +209,7 @@ class Connection(asyncio.Protocol):
         host = str(self._transport.get_extra_info("sockname")[0])
         address = ipaddress.ip_address(host.partition("%")[0])
         if address.version == 4 and address.is_loopback:
-            return "127.0.0.1"  # Avoid 127.0.1.1, which Debian uses for the host name.
+            return "127.0.0.1"  # Debian maps the host name to 127.0.1.1, so normalize it.
         return host
 
     def close(self, why: str = "closed by this client") -> None:
@@ -368,7 +372,7 @@ class Connection(asyncio.Protocol):
 
     def _gone(self) -> Unavailable:
         why = self._why or "not connected"
-        if not hasattr(self, "welcome"):  # The callers of ``open_connection`` add the address.
+        if not hasattr(self, "welcome"):  # The callers of open_connection() add the address.
             return Unavailable(why)
         return Unavailable(with_cause(f"The connection to {self.address} is closed", why))
 
@@ -454,15 +458,15 @@ def error_of(fault: wire.Fault) -> WaypostError:
 def _why(error: OSError) -> str:
     if isinstance(error, socket.gaierror) or error.errno is None:
         return (error.strerror or str(error)).lower()
-    return os.strerror(error.errno).lower()  # asyncio's own message includes the address.
+    return os.strerror(error.errno).lower()  # Omit the address that asyncio puts in its message.
 
 
 def _ignore(kind: int, frame_id: int, body: bytes) -> None:
-    """Discard an event while no handler is installed."""
+    """Discard a watch event. This is the default handler until a real handler is installed."""
 
 
 def _nobodys(connection: Connection, kind: int, write_id: int, body: bytes) -> None:
-    """Discard a write response while no handler is installed."""
+    """Discard a write response. This is the default handler until a real handler is installed."""
 
 
 def _nothing() -> None:
@@ -475,9 +479,9 @@ _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 def _let_go_in_child() -> None:
     """Release the connections that a forked child inherited, without sending anything.
 
-    If the child kept them open, the registry would not notice when the parent dies. Each socket is
-    replaced by /dev/null under the same file descriptor. The node sees no change, and any code in
-    the child that later closes the descriptor does no harm.
+    If the child kept the sockets open, the registry would not notice when the parent process dies.
+    Each socket's file descriptor is therefore redirected to /dev/null. This leaves the parent's
+    connection intact, and the child can still close the descriptor safely later.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for connection in list(_connections):

@@ -57,7 +57,10 @@ class ClientCore:
         """
         self._client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
         self.site_names: tuple[str, ...] | None = None
-        """The registry's site name followed by its linked sites, or None until they are known."""
+        """The name of the local site, followed by the names of the linked remote sites.
+
+        The value is None until the client has tried to fetch the names from the registry.
+        """
         self.timeout_s = options.timeout_s
         self._services: dict[tuple[object, ...], LiveService] = {}
         name = ",".join(sorted(map(str, options.addresses)))
@@ -144,9 +147,9 @@ class ClientCore:
 
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:
-        """Wait up to ``wait_s`` seconds for a connection, whose handshake provides the site names.
+        """Wait up to ``wait_s`` seconds for the registry to send its site names in the handshake.
 
-        If the registry is unreachable, assume that it has no linked sites.
+        If the registry is unreachable, assume that there are no linked sites.
         """
         try:
             async with asyncio.timeout(wait_s):
@@ -163,15 +166,19 @@ class ClientCore:
         return wire.decode_bytes(await self.requests.send(wire.INSPECT, lambda: request))
 
     async def close(self, drain: float | None = None) -> None:
-        """Deregister and disconnect, after draining for up to ``drain`` seconds if it is set."""
-        with suppress(Unavailable):  # The client is already closed, and its thread has exited.
+        """Deregister this client's instances and disconnect.
+
+        If ``drain`` is set, first drain the instances for up to that many seconds.
+        """
+        with suppress(Unavailable):  # Ignore the error if the client is already closed.
             await self._closed(drain)
 
     @on_client_loop
     async def disconnect(self) -> None:
-        """Close without deregistering, so that another process can take over the instances.
+        """Close the client without deregistering its instances.
 
-        The instances stay registered for the grace period.
+        The instances stay registered for the grace period, so that another process can take them
+        over.
         """
         await self.channel.close()
         self.disconnected()

@@ -42,7 +42,7 @@ from waypost.model import Health, Instance, Revision, SessionId
 RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
 """The state of a registration. See ``Registration.state``."""
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
-"""The error codes that mean that the instance to deregister no longer exists."""
+"""The error codes that indicate that an instance has already been removed or replaced."""
 HOST_TO_FIND: Final = "to-be-found"
 """A placeholder host, which is replaced by the local address of the first connection."""
 WHY_STILL: Final = "the provider's event loop is blocked"
@@ -77,14 +77,20 @@ class DesiredInstance:
         checks: tuple[Check, ...] | None = None,
     ) -> None:
         self.instance = instance
-        """The instance. Its incarnation is 0 until the registry assigns one."""
+        """The instance to register.
+
+        Its incarnation number is 0 until the registry assigns a number.
+        """
         self.session = session
         self.health: Health = health
         self.checks = checks
         """The complete list of health checks, or None if the provider never specified any."""
         self.why = ""
         self.is_still = False
-        """Whether the provider's event loop is blocked, which makes the instance critical."""
+        """Whether the application's event loop is blocked.
+
+        If so, the instance is reported as critical.
+        """
         self.version = 1
         self.acknowledged = 0
         self.under_way: Due | None = None
@@ -93,7 +99,10 @@ class DesiredInstance:
         session.
         """
         self.newer = 0
-        """The incarnation number with which another process re-registered this id, or 0."""
+        """The incarnation number of another process's registration of the same instance id.
+
+        The value is 0 if no other process has registered the id.
+        """
         self.has_been_sent = False
         self.is_denial_final = False
         """Whether a missing grant ends the registration, instead of leaving it pending."""
@@ -112,7 +121,7 @@ class DesiredInstance:
 
 
 class Due(msgspec.Struct, frozen=True, eq=False):
-    """A command to send, and the instance version that it applies."""
+    """A command to send, together with the version of the desired state that it was built from."""
 
     desired: DesiredInstance
     version: int
@@ -157,7 +166,7 @@ class DesiredState:
         why: str | None = None,
         checks: tuple[Check, ...] | None = None,
     ) -> None:
-        """Update the desired state of an instance, or raise if its registration has ended."""
+        """Update the desired state of an instance. Raise an error if the registration has ended."""
         self._check(desired)
         if instance is not None:
             assert (instance.service, instance.id) == desired.key, (
@@ -177,7 +186,7 @@ class DesiredState:
                 desired.version += 1
 
     def located(self, host: str) -> None:
-        """Set the host of the instances that were registered without one."""
+        """Assign ``host`` to all instances that were registered without a host."""
         for desired in self._instances.values():
             if desired.instance.host == HOST_TO_FIND:
                 desired.instance = msgspec.structs.replace(desired.instance, host=host)
@@ -226,8 +235,8 @@ class DesiredState:
     def attached(self, revision: Revision, holds: Mapping[tuple[str, str], int] | None) -> None:
         """Mark instances for re-registration if they are missing from the newly attached session.
 
-        ``holds`` maps the instances that the registry has for this session to their incarnations.
-        If it is None, all of the session's instances are registered again.
+        ``holds`` maps each instance that the registry lists for the session to its incarnation
+        number. If ``holds`` is None, all of the session's instances are registered again.
         """
         for desired in self._instances.values():
             if not desired.session:
@@ -249,12 +258,12 @@ class DesiredState:
         return desired if self._stands_down(desired) else None
 
     def failed(self, due: Due) -> None:
-        """Allow a command to be sent again after it failed or its outcome is unknown."""
+        """Make a command eligible for resending after it has failed or timed out."""
         if due.desired.under_way is due:
             due.desired.under_way = None
 
     def postpone(self, desired: DesiredInstance) -> None:
-        """Move an instance to the end of the sending order."""
+        """Move an instance to the back of the queue, so that other instances are sent first."""
         if self._instances.pop(desired.key, None) is not None:
             self._instances[desired.key] = desired
 
@@ -290,7 +299,7 @@ class DesiredState:
         if refused.code == UnknownSession.code:
             return True
         if refused.code == TooOld.code:
-            return False  # The outcome is unknown, so resend the command as a new write.
+            return False  # The registry has forgotten this write, so send it as a new write.
         if isinstance(due.command, Deregister) and refused.code in _GONE:
             self._end(desired, "left")
             return False
@@ -301,7 +310,7 @@ class DesiredState:
     def _stands_down(self, desired: DesiredInstance) -> bool:
         own = desired.instance.incarnation
         if not 0 < own < desired.newer:
-            return False  # Our incarnation is still unknown, or is the newer one.
+            return False  # Our incarnation is either unassigned or the most recent one.
         desired.error = Superseded(
             f"Another process has taken over instance {desired.instance.id!r} with incarnation "
             f"{desired.newer}, which is newer than {own}. This registration has ended."

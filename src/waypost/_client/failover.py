@@ -25,9 +25,15 @@ from waypost._protocol.addresses import ADDRESSES_MAX, Address
 from waypost.errors import Unavailable, with_cause
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
-"""The reconnection backoff. The cap keeps recovery within seconds after a long outage."""
+"""The backoff between reconnection attempts.
+
+The delay is capped so that clients reconnect within seconds even after a long outage.
+"""
 LIVED_MS: Final = 1_000
-"""How long a connection must stay open to count as stable. A shorter one counts as a failure."""
+"""How long a connection must stay open to count as stable.
+
+A connection that closes sooner counts as a failed attempt, so the client backs off.
+"""
 PATIENCE_DOUBLINGS: Final = 3
 """The maximum number of times that the connect timeout is doubled.
 
@@ -80,7 +86,7 @@ class Failover:
         self._backoff = msgspec.structs.replace(self._backoff, cap_ms=cap_ms)
 
     def learn(self, members: Sequence[Address]) -> list[Address]:
-        """Update the list of cluster members, and return the addresses that are new."""
+        """Update the list of cluster members, and return the newly added addresses."""
         at = self._order[self._at]
         fresh = [member for member in dict.fromkeys(members) if member not in self._order]
         for address in fresh:
@@ -130,7 +136,7 @@ class Failover:
 
 
 def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
-    """Describe failures in full sentences, stating each cause once with all of its addresses."""
+    """Build an error message that groups the failed addresses by failure reason."""
     addresses: dict[str, list[str]] = {}
     for address, why in whys.items():
         addresses.setdefault(why, []).append(str(address))
@@ -142,7 +148,8 @@ def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
 def unreachable(whys: Mapping[Address, str]) -> Unavailable:
     """Build the error for a registry that did not accept a connection at any address."""
     message = describe_failures("Could not connect to the registry", whys)
-    # A cause in full sentences comes from a server that is running, and includes its own fix.
+    # A failure reason that ends with a period was sent by a running server and already suggests a
+    # fix. Suggest starting a registry only if there is no such reason.
     if not any(why.endswith(".") for why in whys.values()):
         message = (
             f"{message or 'The registry has not responded yet.'} Start a registry with 'waypost "

@@ -34,19 +34,26 @@ from waypost.model import AS_OF_KEY, Change, Record, Revision, ServiceName, Sour
 log = logging.getLogger("waypost.client")
 
 PENDING_MAX: Final = 4096
-"""The number of unread changes that a watch buffers. This bounds the memory of a slow reader."""
+"""The maximum number of unread changes that a watch buffers.
+
+The limit bounds memory use when the application reads changes too slowly.
+"""
 REPORTED_CANDIDATES_MAX: Final = 30
 """The maximum number of candidate instances in a load-balancing report to the web console.
 
 The limit keeps the report small.
 """
 REWATCH_S: Final = 0.5
-"""The delay before retrying a watch after a temporary error. It allows for a leader election."""
-REST: Final = 10
-"""The minimum time between refreshes of a slow view, as a multiple of the refresh duration.
+"""The delay before retrying a watch after a temporary error.
 
-This limits a large, constantly changing view to a tenth of the process's time. A view of 10,000
-instances then lags by about 0.1 s.
+The delay gives a leader election time to finish.
+"""
+REST: Final = 10
+"""The throttling factor for views that are slow to refresh.
+
+The interval between refreshes is at least this many times the duration of the last refresh. A
+large, constantly changing view therefore uses at most a tenth of the process's time. With 10,000
+instances, updates are delayed by about 0.1 s.
 """
 REST_FROM_S: Final = 0.001
 """Views that take longer than this to refresh are throttled (see ``REST``).
@@ -54,16 +61,23 @@ REST_FROM_S: Final = 0.001
 Faster refreshes cost too little to be worth throttling.
 """
 HOLD_S: Final = 5.0
-"""How long a view retains instances after the registry has lost its data.
+"""How long a view retains its instances after the registry has lost its data.
 
-This exceeds the maximum reconnection backoff, so providers have time to register again.
+The period is longer than the maximum reconnection backoff, so providers have time to register their
+instances again.
 """
 REFRESH_S: Final = 60.0
-"""How often an unchanged view is rewritten to disk, so that its timestamp stays roughly current."""
+"""How often an unchanged view is rewritten to the disk cache.
+
+Rewriting updates the entry's timestamp, so that current data does not appear stale.
+"""
 
 
 class LiveView:
-    """The view of one service and its subscribers. An empty service name means all services."""
+    """A local copy of one service's instances, together with the subscribers to that copy.
+
+    If the service name is empty, the view covers all services.
+    """
 
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
         self.service = service
@@ -77,21 +91,23 @@ class LiveView:
         self.error: WaypostError | None = None
         """The error with which the registry permanently rejected the watch, if any."""
         self.watch_id = 0
-        """The id of the watch on the current connection, or 0 if it is not active."""
+        """The id of the watch on the current connection, or 0 if the watch is not active."""
         self._sampling_watch_id = 0
         self._views = views
         self._changed = asyncio.Event()
         self._due: asyncio.Handle | None = None
-        """The scheduled run of the ``refreshes`` callbacks, or None if they are up to date."""
+        """The event loop handle of the scheduled refresh, or None if no refresh is scheduled."""
         self._rests_until = 0.0
         self._parts: list[Record] = []
         """The records of a multi-frame snapshot that have been received so far."""
         self._as_of_ms = 0
-        """The Unix time at which the view was last current. It is used while disconnected."""
+        """The Unix time at which the view was last known to be up to date, in milliseconds.
+
+        While the client is disconnected, the age of the view is computed from this time.
+        """
         self._saved_at = 0.0
         self._hold: asyncio.TimerHandle | None = None
-        """The timer that expires the instances that the view kept after the registry lost its data.
-        """
+        """The timer that removes stale instances after the registry has lost its data."""
 
     @property
     def is_known(self) -> bool:
@@ -105,7 +121,10 @@ class LiveView:
 
     @property
     def as_of_s(self) -> float:
-        """The Unix time at which all records were current, including those from other sites."""
+        """The most recent Unix time at which all records were known to be up to date.
+
+        Records from remote sites may be older than local records, and are taken into account.
+        """
         records = list(self.view.records.values())
         marks = (record.instance.meta.get(AS_OF_KEY, "")[:16] for record in records)
         return min([self.current_at_ms(), *map(int, filter(str.isdecimal, marks))]) / 1000
@@ -206,7 +225,7 @@ class LiveView:
         self._notify(reported)
 
     def report_choice(self, choice: Choice) -> None:
-        """Report a load-balancing decision, if the watch that requested it is still active."""
+        """Send a load-balancing decision to the registry, unless the watch has restarted."""
         if self.watch_id == self._sampling_watch_id and self._views.connection is not None:
             some = sorted(choice.candidates, key=lambda each: not each.why)[
                 :REPORTED_CANDIDATES_MAX
@@ -281,7 +300,7 @@ class LiveView:
             self._settle()
 
     def _settle(self) -> None:
-        """Refresh the subscribers, then cache the changes and confirm them to the registry."""
+        """Refresh the subscribers, update the cache, and send an acknowledgment to the node."""
         self._due = None
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -344,7 +363,7 @@ class LiveViews:
         del self._by_service[live_view.service]
 
     def is_behind(self, service: ServiceName, revision: Revision) -> bool:
-        """Return True if a live view that covers the service has not reached ``revision``."""
+        """Return True if a connected view of the service has not yet received ``revision``."""
         return any(
             live_view is not None
             and live_view.view.source == "follower"
@@ -353,8 +372,11 @@ class LiveViews:
         )
 
     def last_contact_at_ms(self) -> int:
-        """Return the Unix time of the last received data in milliseconds, or 0 if disconnected."""
-        connection = self.connection  # Read it once, because other threads call this method.
+        """Return the Unix time in milliseconds at which the registry last sent data.
+
+        Return 0 if the client is disconnected.
+        """
+        connection = self.connection  # Read once, as another thread may reset the attribute.
         if connection is None:
             return 0
         ago_s = self._loop.time() - connection.last_contact_at
@@ -489,17 +511,21 @@ class ChangeQueue:
         """Subscribe to a view. This must be called on ``client_loop``."""
         self._client_loop = client_loop
         self.taken: deque[Change] = deque()
-        """The changes that are ready for the reader. ``fill`` appends to this queue.
+        """The changes that are ready to be delivered to the application.
 
-        Only the reader pops from this queue. If the reader is canceled, unread changes stay here.
+        ``fill`` appends to this queue, and only the reading task removes items. If that task is
+        canceled, the unread changes stay in the queue.
         """
         self.live_view = live_view
         self._timeout_s = timeout_s
         self._known: dict[Key, Record] = {}
-        """The records as the reader will see them after it has read all changes in ``taken``."""
+        """The records that result from applying all changes that have been added to ``taken``."""
         self._pending: deque[Change] = deque()
         self._is_behind = False
-        """Whether the buffer overflowed, so the next read must diff ``_known`` against the view."""
+        """Whether the buffer has overflowed and changes were dropped.
+
+        If so, the next read computes the net changes by comparing ``_known`` with the current view.
+        """
         self.is_closed = False
         """Whether the watch is closed. Only the client loop sets this flag."""
         self._changed = asyncio.Event()
@@ -507,7 +533,10 @@ class ChangeQueue:
         self.notify(diff({}, live_view.view.records, live_view.view.revision))
 
     async def fill(self) -> None:
-        """Wait for changes and move them to ``taken``, which stays empty if the watch is closed."""
+        """Wait for changes, and move them to the ``taken`` queue.
+
+        If the watch is closed, return without adding any changes.
+        """
         try:
             await self._fill()
         except Unavailable:
@@ -529,7 +558,7 @@ class ChangeQueue:
         """Unsubscribe and discard unread changes. Closing twice has no effect."""
         self.taken.clear()
         if not self.is_closed:
-            with suppress(Unavailable):  # Closing the client also closed this queue.
+            with suppress(Unavailable):  # A closed client has already closed its queues.
                 self._client_loop.call(self._close)
 
     def _close(self) -> None:
@@ -539,7 +568,7 @@ class ChangeQueue:
         self._changed.set()
 
     def notify(self, changes: list[Change]) -> None:
-        """Buffer changes for the reader, and wake it."""
+        """Add changes to the buffer, and wake the task that is waiting to read them."""
         if not self._is_behind:
             if len(self._pending) + len(changes) > PENDING_MAX:
                 self._pending.clear()

@@ -11,11 +11,15 @@ from contextlib import suppress
 from typing import Final
 
 PING_INTERVAL_S: Final = 1.0
-"""How often the watchdog checks the loop. One callback per second has negligible cost."""
+"""How often the watchdog pings the application's event loop.
+
+One callback per second adds negligible overhead.
+"""
 MISSED_PINGS_MAX: Final = 60
 """The number of ping intervals without a response after which the loop is considered blocked.
 
-This amounts to a minute, so a loop that is merely busy is not reported as blocked.
+Sixty intervals add up to one minute, which is long enough to avoid false alarms when the loop is
+merely busy.
 """
 
 
@@ -60,7 +64,7 @@ class LoopWatchdog:
             self._on_change(True)
 
     def _respond(self) -> None:
-        """Acknowledge a ping. This runs on the watched loop."""
+        """Acknowledge a ping. This method runs on the application's event loop."""
         with suppress(RuntimeError):  # The client thread may have exited.
             self._loop.call_soon_threadsafe(self._on_pong)
 

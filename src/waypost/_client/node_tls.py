@@ -13,7 +13,10 @@ from waypost._protocol.addresses import Address
 from waypost.errors import Unavailable
 
 _GOODBYE_S: Final = 1.0
-"""The timeout for the TLS shutdown. asyncio's default of 30 s would delay closing the client."""
+"""The timeout for the TLS shutdown handshake.
+
+With asyncio's default of 30 s, closing the client could take too long.
+"""
 
 
 async def connect_to_node(
@@ -30,7 +33,7 @@ async def connect_to_node(
     if not fingerprint:
         await loop.create_connection(lambda: protocol, address.host, address.port)
         return
-    # Import this lazily, because it takes longer to load than the rest of the client.
+    # Import this module lazily, because it takes longer to load than the rest of the client.
     from waypost._protocol.verify_node import check_node
 
     try:
@@ -60,5 +63,5 @@ def _context() -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # Skip the standard verification, because check_node verifies the certificate afterward.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.set_ecdh_curve("prime256v1")  # X25519 can be five times slower in OpenSSL 3.0.
+    context.set_ecdh_curve("prime256v1")  # P-256 can be 5x faster than X25519 in OpenSSL 3.0.
     return context

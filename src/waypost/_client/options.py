@@ -12,7 +12,10 @@ from waypost.model import Instance
 TIMEOUT_S: Final = 5.0
 """The default request timeout, which leaves time for a failover or a leader election."""
 CONNECT_TIMEOUT_S: Final = 1.0
-"""The default timeout per address. It is short so that one request can try several nodes."""
+"""The default timeout for connecting to one address.
+
+The timeout is short so that a request has time to try several nodes.
+"""
 
 
 class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -150,7 +150,7 @@ class Registration:
         instance = msgspec.structs.replace(self.instance, **changes)
         instance = validate_instance(instance)
         all_checks = validate_checks(checks)
-        # Validate the checks now, so that the caller gets the error.
+        # Validate the checks now, so that errors are raised here and not in the background.
         checks_for(instance, self._desired.checks if checks is None else all_checks)
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._until_acknowledged()
@@ -304,13 +304,18 @@ class RegistrationRequest:
         self._client_loop = session.client_loop
         self._checks = validate_checks(checks)
         """The health checks, or None if the caller did not specify any."""
-        # Validate the checks now, so that the caller gets the error.
+        # Validate the checks now, so that errors are raised here and not in the background.
         checks_for(instance, self._checks)
         self._health: Health = health
-        # Never register a permanent instance in the background. A program that registers one often
-        # exits right afterward, and the registration would be lost.
+        # Never register a permanent instance (one without a TTL) in the background. Programs often
+        # exit right after registering such an instance, and a pending registration would then be
+        # lost.
         self._wait_s = 0.0 if wait is None and not self._ttl_ms else wait
-        """How long to wait for an unreachable registry, or None to register in the background."""
+        """How many seconds to wait for the registry if it is unreachable.
+
+        If the value is None, the client registers the instance in the background instead of
+        failing.
+        """
         self._session = session
         self._instance = instance
         self._host = host
@@ -319,7 +324,11 @@ class RegistrationRequest:
         """The desired state of the instance, once it has been added to the session."""
 
     def go_on_from(self, instance_id: str, incarnation: int) -> None:
-        """Take over another worker's id and incarnation, so that consumers see no change."""
+        """Reuse the instance id and incarnation number of another worker process.
+
+        Consumers then see the same instance as before, even though a different process has
+        registered it.
+        """
         self._id = instance_id
         self._instance = msgspec.structs.replace(
             self._instance, id=instance_id, incarnation=incarnation
@@ -338,13 +347,17 @@ class RegistrationRequest:
             raise
 
     def give_up(self) -> None:
-        """Undo the registration, because the caller was interrupted before it received a handle."""
+        """Cancel the registration.
+
+        This is called if ``start`` fails or is interrupted, because the caller then has no
+        ``Registration`` object with which to deregister the instance.
+        """
 
         def leave() -> None:
             if self._desired is not None:
                 self._session.leave(self._desired)
 
-        with suppress(Unavailable):  # Closing the client already ended the registration.
+        with suppress(Unavailable):  # A closed client has no registrations to cancel.
             self._client_loop.soon(leave)
 
     @on_client_loop
@@ -395,7 +408,10 @@ class RegistrationRequest:
         return True
 
     def _completed(self) -> Instance:
-        """Return the instance with its default id and, if connected, its default host."""
+        """Return the instance with defaults filled in for a missing id or host.
+
+        The default host is available only while the client is connected.
+        """
         instance = self._instance
         connection = self._session.channel.connection
         if self._host is None and connection is not None:

@@ -307,13 +307,16 @@ class Registry:
             await self._write(SetHealth(service, id, "passing"))
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
-        """Read this site's instances linearizably, without contacting other sites."""
+        """Return the service's instances in the local site, using a linearizable read.
+
+        Remote sites are not contacted.
+        """
         if self._core.site_names is None:
             await self._core.learn_site_names(self._timeout_s)
         if not self._core.site_names:
             return (await self.resolve(service, health="any", consistency="linearizable")).records
-        # This linearizable read is only a barrier that makes the next read up to date. Its result
-        # is discarded, because "service.site" could also be the name of an unrelated service.
+        # Do a linearizable read first, only to ensure that the next read sees all earlier writes.
+        # Discard the result, because "service.site" could also be the name of an unrelated service.
         await self.resolve(f"{service}.{self._core.site_names[0]}", consistency="linearizable")
         records = (await self.resolve(service, health="any")).records
         return [record for record in records if not record.site]

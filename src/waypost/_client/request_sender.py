@@ -32,9 +32,15 @@ EARNED_PER_REQUEST: Final = 0.2
 This limits the extra load from retries to 20%, as in Finagle.
 """
 TOKENS_MAX: Final = 30.0
-"""The capacity of the retry budget, which is the largest burst of retries after a quiet period."""
+"""The maximum number of tokens in the retry budget.
+
+Each retry costs one token, so this value limits the burst of retries after a quiet period.
+"""
 TOKENS_PER_S: Final = 3.0
-"""The refill rate of the retry budget. It ensures that a mostly idle client can still retry."""
+"""The number of tokens that are added to the retry budget every second.
+
+This steady refill allows retries even if the client sends few requests.
+"""
 
 
 class RetryBudget:
@@ -53,12 +59,12 @@ class RetryBudget:
         self._at_ms = now_ms
 
     def earn(self, now_ms: int) -> None:
-        """Credit the budget for the first attempt of a request."""
+        """Add tokens to the budget for a new request. Retries do not earn tokens."""
         self._refill(now_ms)
         self._tokens = min(TOKENS_MAX, self._tokens + EARNED_PER_REQUEST)
 
     def spend(self, now_ms: int) -> bool:
-        """Consume one retry and return True, or return False if the budget is exhausted."""
+        """Try to consume a token for one retry. Return False if no token is available."""
         self._refill(now_ms)
         if self._tokens < 1:
             return False

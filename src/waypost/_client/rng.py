@@ -13,6 +13,6 @@ _random = Random()
 random: Final = _random.random
 """Return a random number in [0, 1)."""
 
-# Reseed after a fork, or all children of one parent would draw the same numbers.
+# Reseed after a fork. Otherwise, all child processes would generate the same random numbers.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_random.seed)

@@ -120,9 +120,10 @@ class Service:
 
 
 class LiveService:
-    """The state behind a ``Service``: its pool of instances, and the accounting of calls.
+    """The implementation of ``Service``, which holds the instance pool and tracks calls in flight.
 
-    The integrations use it directly, because they pick, retry and end calls themselves.
+    The integrations use this class directly, because they need control over instance selection and
+    retries.
     """
 
     def __init__(
@@ -148,11 +149,11 @@ class LiveService:
         self._timeout_s = timeout_s
         self.records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
-        self._lock = RLock()  # Reentrant, because a log handler may call this service.
+        self._lock = RLock()  # Use an RLock, because a log handler may call this service.
         self.is_ready = False
         """Whether the pool has been filled from a loaded view."""
         self.is_closed = False
-        """Whether the client is closed, so that the view is no longer updated."""
+        """Whether the client has been closed. If so, the view no longer receives updates."""
         self.policy: PolicyName = policy
         self.pool = Pool(
             policy, random=random, clock=clock_ns, service=live_view.service, zone=near, panic=panic
@@ -178,14 +179,17 @@ class LiveService:
         self.refresh()
 
     def begin(self, endpoint: Endpoint) -> "StartedCall":
-        """Start tracking a call. Pass the result to ``end`` or ``release`` afterward."""
+        """Start tracking a call to an endpoint.
+
+        When the call finishes, pass the returned object to ``end`` or ``release``.
+        """
         if self.live_view.is_choice_wanted:
             self.live_view.is_choice_wanted = False
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(
                     partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
-        endpoint.in_flight += 1  # No lock is needed, as CPython 3.10+ won't switch threads here.
+        endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
         return StartedCall(self, endpoint, self._clock_ns())
 
     def end(self, started: "StartedCall", ok: bool | None) -> int:

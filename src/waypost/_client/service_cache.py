@@ -27,15 +27,24 @@ log = logging.getLogger("waypost.client")
 FORMAT: Final = 1
 """The version of the file format. Files with another version are ignored."""
 WRITE_AFTER_S: Final = 1.0
-"""The delay before writing to disk, which merges a burst of changes into one write."""
+"""How long to wait after a change before writing the cache to disk.
+
+The delay combines a burst of changes into a single write.
+"""
 FILES_MAX: Final = 512
-"""The maximum number of cache files. It bounds disk usage and the cost of pruning."""
+"""The maximum number of cache files.
+
+The limit bounds disk usage and the time needed to find and delete the oldest files.
+"""
 FILE_BYTES_MAX: Final = 16 << 20
-"""The maximum size of a cache file. It limits how long reading a file blocks the event loop."""
+"""The maximum size of a cache file.
+
+Files are read synchronously, so a larger file would block the event loop for too long.
+"""
 REMEMBERED_MAX: Final = 1024
 """The maximum number of services cached in memory.
 
-It limits the memory use of clients that resolve many different names.
+Without a limit, a client that resolves many different names would use more and more memory.
 """
 
 
@@ -109,7 +118,10 @@ class ServiceCache:
         return None if known is None else (known, "disk")
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
-        """Schedule a write. ``make`` is called to build the entry just before it is written."""
+        """Schedule writing a service's cache entry to disk.
+
+        ``make`` is called just before the write to build the entry.
+        """
         if self._directory is None:
             return
         self._due[service] = make
@@ -185,7 +197,7 @@ class ServiceCache:
             path.unlink(missing_ok=True)
             return
         beside = path.with_suffix(f".{os.getpid()}.tmp")
-        beside.touch(mode=0o600)  # The instance data may be confidential.
+        beside.touch(mode=0o600)  # Restrict access, as the data may be confidential.
         beside.write_bytes(content)
         beside.replace(path)
 
@@ -207,5 +219,5 @@ class ServiceCache:
 def _modified_at(path: Path) -> float:
     try:
         return path.stat().st_mtime
-    except FileNotFoundError:  # Another process pruned the file.
+    except FileNotFoundError:  # Another process has already deleted the file.
         return 0.0

@@ -35,15 +35,15 @@ GOODBYE_S: Final = 1.0
 A short wait is enough, because the registry removes the instance anyway when its lease expires.
 """
 VERIFY_AFTER_S: Final = (0.2, 2.0)
-"""The delays before the registry checks that a new instance is reachable.
+"""The delays before each attempt to verify that the registry can connect to a new instance.
 
 There are two attempts, because many programs register just before they start listening.
 """
 ATTEMPTS_PER_LEASE: Final = 3
-"""The minimum number of reconnection attempts per lease.
+"""The minimum number of reconnection attempts within one session TTL.
 
-After a restart, the registry grants each session one lease period, and the client must reconnect
-within that time even if an attempt fails.
+After the registry restarts, a client has only one TTL to reconnect before its session expires.
+Several attempts must fit into that time, in case one fails.
 """
 
 
@@ -66,7 +66,7 @@ class ClientSession:
         """The default time to wait for an acknowledgment."""
         self.desired_state = DesiredState()
         self._retry = Retry(self.push, channel.leave)
-        """Schedules retries when attaching the session or sending a command fails."""
+        """The retry scheduler for failed session attach requests and failed commands."""
         self._session_id = secrets.token_urlsafe(16)
         self._writes = writes
         self._requests = requests
@@ -80,7 +80,10 @@ class ClientSession:
         self._attaching: asyncio.Task[None] | None = None
         self._connection: Connection | None = None
         self._is_careful = False
-        """Whether commands are sent one at a time, to find which one made a batch fail."""
+        """Whether commands are currently sent one at a time instead of in batches.
+
+        After a batch is rejected, the session uses this mode to identify the offending command.
+        """
         self._alone: Due | None = None
         self._changed = asyncio.Event()
         self._verifying: set[asyncio.Task[None]] = set()
@@ -97,7 +100,11 @@ class ClientSession:
         health: Health,
         checks: tuple[Check, ...] | None = None,
     ) -> DesiredInstance:
-        """Start registering an instance. It belongs to the session unless ``ttl_ms`` is 0."""
+        """Start registering an instance.
+
+        If ``ttl_ms`` is 0, the instance is permanent. Otherwise, the instance is tied to this
+        session.
+        """
         self._requests.check_open()
         desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
         self.desired_state.add(desired)
@@ -107,9 +114,10 @@ class ClientSession:
         return desired
 
     async def settle(self, desired: DesiredInstance, timeout_s: float | None = None) -> None:
-        """Wait until the registry has acknowledged the instance's current state, or raise.
+        """Wait until the registry has acknowledged the instance's current state.
 
-        On return, this client's own views also reflect the change.
+        When this method returns, the client's local views also reflect that state. An error is
+        raised if the registry rejects the change or does not respond in time.
         """
         version = desired.version
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
@@ -170,7 +178,7 @@ class ClientSession:
         self.push()
 
     def push(self) -> None:
-        """Attach the session if necessary, and otherwise send the commands that are due."""
+        """Send all pending commands, after attaching the session to the connection if necessary."""
         if self._connection is None or self._attaching is not None or self._retry.is_due:
             return
         if self._lease_ms is not None and not self._is_attached:
@@ -187,7 +195,7 @@ class ClientSession:
             future.add_done_callback(partial(self._on_response, due))
 
     def verify(self, desired: DesiredInstance) -> None:
-        """Check in the background that the registry can reach an instance, and warn if not."""
+        """Start a task that logs a warning if the registry cannot connect to the instance."""
         task = self._loop.create_task(self._verify(desired))
         self._verifying.add(task)
         task.add_done_callback(self._verifying.discard)
@@ -232,7 +240,7 @@ class ClientSession:
         self.push()
 
     def disconnected(self) -> None:
-        """Stop sending until the next connection is established."""
+        """Stop sending commands until the next connection is established."""
         self._connection = None
         self._is_attached = False
         if self._attaching is not None:
@@ -250,7 +258,7 @@ class ClientSession:
         self._retry.later(UnknownSession("The session is not attached to this connection."))
 
     def _moved(self, connection: Connection) -> None:
-        """Reattach the session after the node reports that it moved to another connection."""
+        """Reattach the session after the node reports that another connection has taken it over."""
         if connection is self._connection and self._is_attached:
             log.warning(
                 "The session was attached to another connection. Reattaching it at %s.",
@@ -266,7 +274,7 @@ class ClientSession:
             self._notify_waiters()
 
     async def close(self) -> None:
-        """Close the session, which makes the registry remove its instances immediately."""
+        """Close the session. The registry then removes the session's instances immediately."""
         for task in list(self._verifying):
             task.cancel()
         connection, was_attached = self._connection, self._is_attached

@@ -32,10 +32,13 @@ INHERITED: Final = (
 STOP_S: Final = 5.0
 """How long to wait for open clients to close when the process exits.
 
-This is longer than the combined timeouts of the steps that close a client.
+Closing a client involves several timeouts, and this value exceeds their sum.
 """
 SHUTDOWN_TIMEOUT_S: Final = 1.0
-"""How long the stopping thread waits for remaining tasks, which normally finish immediately."""
+"""How long the client thread waits for unfinished tasks before it exits.
+
+These tasks normally finish immediately, so a short timeout is enough.
+"""
 
 
 class ClientLoop:
@@ -103,7 +106,7 @@ class ClientLoop:
             self._why_not = self._why_not or why
 
     def end_in_child(self) -> None:
-        """Reject all work in a forked child, where the thread does not exist."""
+        """Reject all further work. This is called in a forked child, which has no client thread."""
         self._lock = threading.Lock()  # Another thread may have held the lock during the fork.
         self.end(INHERITED)
 
@@ -115,7 +118,7 @@ class OnClientLoop(Protocol):
 
 
 def client_loop_of(owner: OnClientLoop) -> ClientLoop:
-    """Return the client loop of an object. Public classes keep it in a private attribute."""
+    """Return the ``ClientLoop`` that an object stores in its private ``_client_loop`` attribute."""
     return owner._client_loop  # pyright: ignore[reportPrivateUsage]
 
 
@@ -173,8 +176,8 @@ class ClientThread(ClientLoop):
     """The shared client thread, which runs while ``count`` is greater than 0."""
 
     def __init__(self) -> None:
-        # Use the standard event loop even if uvloop is installed. A forked child inherits this loop
-        # and never uses it again, which is not safe with uvloop.
+        # Use the standard event loop even if uvloop is installed. A forked child process inherits
+        # this loop and then abandons it, and abandoning a uvloop loop is not safe.
         selector = _selector_for_greenlets() if has_green_threads() else None
         super().__init__(asyncio.SelectorEventLoop(selector))
         self.clients: set[Client] = set()
@@ -206,7 +209,10 @@ class _Threads:
         self._lock = threading.Lock()
         self._thread: ClientThread | None = None
         self._inherited: list[ClientThread] = []
-        """Thread objects inherited from the parent process, kept to prevent garbage collection."""
+        """The thread objects that were inherited from the parent process.
+
+        This list holds references to them so that they are not garbage collected.
+        """
 
     def enter(self) -> ClientThread:
         """Return the thread, starting it if necessary. Pair each call with ``leave``."""
@@ -216,7 +222,7 @@ class _Threads:
         return thread
 
     def leave(self, thread: ClientThread) -> None:
-        """Release the thread, and stop it if this was its last client."""
+        """Decrement the thread's reference count, and stop the thread if the count reaches zero."""
         with self._lock:
             thread.count -= 1
             if thread.count:
@@ -234,7 +240,7 @@ class _Threads:
         thread.thread.join(SHUTDOWN_TIMEOUT_S)
 
     def leave_behind(self) -> None:
-        """Abandon the parent's thread in a forked child."""
+        """Reset the state after a fork, because the client thread does not exist in the child."""
         self._lock = threading.Lock()
         if self._thread is not None:
             self._thread.end_in_child()

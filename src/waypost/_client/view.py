@@ -26,7 +26,10 @@ Key = tuple[ServiceName, InstanceId]
 
 
 class View:
-    """The watched records, as of ``revision`` in ``cluster``."""
+    """A client's local copy of the watched instance records.
+
+    The copy reflects the state of the cluster ``cluster`` at revision ``revision``.
+    """
 
     __slots__ = ("cluster", "held", "records", "revision", "source")
 
@@ -60,8 +63,8 @@ class View:
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
         """Apply a snapshot, and return the resulting changes."""
         if cluster == self.cluster and revision < self.revision:
-            # The snapshot is older than the view, because this node lags behind the node that the
-            # client used before. Keep the newer records until this node catches up.
+            # This snapshot is older than the view, so the current node lags behind the node that
+            # the client used previously. Ignore the snapshot and keep the newer records.
             self.source = "follower"
             return []
         fresh = {_key(record) for record in records}
@@ -74,7 +77,10 @@ class View:
         return changes
 
     def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
-        """Apply the changes up to and including ``revision``, and return those to report."""
+        """Apply the changes up to and including ``revision``.
+
+        Return the changes that subscribers should receive, which excludes duplicates.
+        """
         reported: list[Change] = []
         for change in changes:
             if change.revision <= self.revision:
@@ -103,14 +109,15 @@ class View:
         self.source = "follower"
 
     def lost(self) -> None:
-        """Mark the records as cached, because the watch was disconnected."""
+        """Set the view's source to "cache" after the watch has been disconnected."""
         if self.source == "follower":
             self.source = "cache"
 
     def lapse(self) -> list[Change]:
-        """Remove the instances in ``held``, and return the resulting changes.
+        """Remove the stale instances listed in ``held``, and return the resulting changes.
 
-        These instances were not registered again after the registry lost its data.
+        An instance is stale if its provider did not register it again after the registry lost its
+        data.
         """
         gone = [key for key in self.records if key in self.held]
         self.held = set()
@@ -136,7 +143,8 @@ def diff(
 ) -> list[Change]:
     """Return the changes between two states, with additions and updates in revision order.
 
-    Removals come last, so that a consumer never runs out of instances partway through.
+    Removals come last. A consumer that applies the changes in order therefore learns about new
+    instances before it loses the old ones.
     """
     changes: list[Change] = []
     for key, record in after.items():

@@ -31,7 +31,7 @@ from waypost.errors import (
 from waypost.model import Revision
 
 _HEAD_BYTES: Final = 16
-"""The space reserved for the header and array prefix when computing the size of a batch."""
+"""The number of bytes reserved for the frame header and array header in a batch."""
 _T = TypeVar("_T")
 
 
@@ -157,7 +157,7 @@ class WriteSender:
 
     def __init__(self, channel: Channel) -> None:
         self.on_unattached: Callable[[], None] = _nothing
-        """A callback for writes that fail because their session is not attached."""
+        """The callback to invoke when a write fails because the session is not attached."""
         self.retry = Retry(self._resend_refused, channel.leave)
         self._channel = channel
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
@@ -178,7 +178,10 @@ class WriteSender:
         return future
 
     async def write(self, command: ClientCommand, timeout_s: float) -> Written:
-        """Send a command and return its outcome. After ``TimedOut``, it may still be applied."""
+        """Send a command and return its outcome.
+
+        If ``TimedOut`` is raised, the registry may still apply the command later.
+        """
         deadline = self._loop.time() + timeout_s
         try:
             async with asyncio.timeout_at(deadline):
@@ -188,8 +191,9 @@ class WriteSender:
         future = self.enqueue(command)
         try:
             async with asyncio.timeout_at(deadline):
-                # Shield the future so that a timeout does not cancel it yet. A canceled write may
-                # be dropped from the window, but ``_why_not`` needs it to build the error.
+                # Shield the future from cancellation by the timeout. Canceling the future could
+                # remove the write from the send window before ``_why_not`` has inspected it to
+                # build the error message.
                 return await asyncio.shield(future)
         except TimeoutError:
             raise self._why_not(future, timeout_s) from None
@@ -210,7 +214,7 @@ class WriteSender:
     # Connection events
 
     def connected(self, connection: Connection) -> None:
-        """Switch to a new connection. Sending resumes when ``open`` is called."""
+        """Switch to a new connection. No writes are sent on it until ``open`` is called."""
         self.disconnected()
         self._connection = connection
         connection.on_written = self._take
@@ -226,7 +230,7 @@ class WriteSender:
         self._flush()
 
     def disconnected(self) -> None:
-        """Stop sending, and mark the batches in flight as possibly applied."""
+        """Stop sending, and record that the in-flight batches may already have been applied."""
         self._shut()
         self._connection = None
 
@@ -285,7 +289,7 @@ class WriteSender:
 
     def _failed(self, batch: _Batch, error: WaypostError) -> None:
         if isinstance(error, Invalid) and error.field == "session":
-            self._shut()  # Pause until the session is attached.
+            self._shut()  # Stop sending until the session is attached again.
             self.on_unattached()
         elif not error.retryable:
             self._done(batch)

@@ -19,7 +19,9 @@ from waypost.errors import Invalid
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
 ADDRESSES_MAX: Final = 64
-"""The maximum length of an address list. It bounds the time that a client spends trying them all.
+"""The maximum number of addresses in a list.
+
+A client may have to try every address, so a longer list would make connecting too slow.
 """
 _SCHEME: Final = "waypost"
 _FORBIDDEN_PARTS: Final = (

@@ -38,9 +38,9 @@ SigningKey = ec.EllipticCurvePrivateKey
 REGISTRY_OF_NODE: Final = "2.25.319923966416164619129701922861794796112"
 """The OID of the certificate extension that contains the registry's public key.
 
-OIDs under 2.25 are UUIDs and need no registration (X.667). This is a string because clients import
-this module, and cryptography before version 44 rejects an ``ObjectIdentifier`` with such a large
-number.
+OIDs under 2.25 are UUIDs and need no registration (X.667). The OID is stored as a string because
+clients may use a version of the ``cryptography`` package older than 44, whose ``ObjectIdentifier``
+class rejects such large numbers.
 """
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """The group order of the P-256 curve (FIPS 186-5)."""
@@ -71,7 +71,11 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     encipher_only=False,
     decipher_only=False,
 )
-"""The key usage of a CA. Strict verifiers, such as Python 3.13, reject a CA without it."""
+"""The key usage extension for CA certificates.
+
+Strict verifiers, such as the ``ssl`` module of Python 3.13, reject CA certificates that lack this
+extension.
+"""
 
 
 def derive(secret: bytes, label: bytes, length: int) -> bytes:
@@ -176,7 +180,7 @@ def client_certificate(
 def signing_request(key: SigningKey, purpose: bytes) -> bytes:
     """Create a certificate signing request (RFC 2986) whose subject is the hash of ``purpose``.
 
-    The subject prevents the request from being reused for any other purpose.
+    The receiver checks the subject, so the request cannot be reused for a different purpose.
     """
     builder = x509.CertificateSigningRequestBuilder().subject_name(_name_of_purpose(purpose))
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
@@ -188,7 +192,7 @@ def requested_key(request: bytes, purpose: bytes) -> ec.EllipticCurvePublicKey:
     Raises:
         Invalid: The request is malformed, has another purpose or is not signed by its own key.
     """
-    with contextlib.suppress(Exception):  # Parsing untrusted input can raise many errors.
+    with contextlib.suppress(Exception):  # Malformed input can raise many exception types.
         found = x509.load_der_x509_csr(request)
         key = found.public_key()
         is_meant = found.subject == _name_of_purpose(purpose)

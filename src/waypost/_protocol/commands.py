@@ -24,10 +24,10 @@ from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName,
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """Register or replace an instance, and bind it to a session.
 
-    The incarnation number distinguishes successive registrations of the same instance id. If it is
-    0, the command replaces any existing registration of the id. Otherwise, the command refreshes
-    the registration with that number, and is rejected if a newer registration has replaced it. The
-    outcome is the incarnation number.
+    The incarnation number distinguishes successive registrations of the same instance id. If the
+    number is 0, the command replaces any existing registration of the id. Otherwise, the command
+    refreshes the registration with that number, and is rejected if a newer registration exists. The
+    command returns the incarnation number.
     """
 
     instance: Instance
@@ -37,7 +37,10 @@ class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Remove an instance, optionally only if its incarnation matches. The outcome is 0."""
+    """Remove an instance. The command returns 0.
+
+    If ``incarnation`` is nonzero, the instance is removed only if it has that incarnation number.
+    """
 
     service: ServiceName
     id: InstanceId
@@ -45,9 +48,9 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Set the health of an instance. The outcome is 0.
+    """Set the health of an instance. The command returns 0.
 
-    An instance that is set to ``draining`` receives no new calls.
+    Clients stop sending new requests to an instance whose health is ``draining``.
     """
 
     service: ServiceName
@@ -60,8 +63,8 @@ class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """Open a session on a node, or move an existing session to that node.
 
-    The session's instances are no longer marked as suspect. The outcome is a new attachment number.
-    Later commands that carry an older attachment number are ignored.
+    This clears the suspect flag on the session's instances. The command returns a new attachment
+    number, and the registry then ignores commands that carry an older attachment number.
     """
 
     session: SessionId
@@ -71,7 +74,7 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Detach(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Close a session and deregister its instances immediately. The outcome is 0."""
+    """Close a session and deregister its instances immediately. The command returns 0."""
 
     session: SessionId
 
@@ -103,11 +106,12 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """Set a key if all conditions hold. The outcome is 1 on success and 0 otherwise.
+    """Set a key if all conditions hold. The command returns 1 on success and 0 otherwise.
 
     ``cas`` is the revision that the key must have. A value of 0 requires that the key does not
     exist, and a negative value disables the check. ``acquire`` is the lock session that takes the
-    lock if it is free. ``release`` is the lock session that must currently hold the lock.
+    key's lock if the key is unlocked. ``release`` is the lock session that must currently hold the
+    lock.
     """
 
     key: str
@@ -121,8 +125,8 @@ class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
 class DropKey(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
     """Delete a key, or all keys with a prefix.
 
-    The outcome is 1, or 0 if ``cas`` does not match the key's revision. Deleting a key that does
-    not exist succeeds.
+    The command returns 1, or 0 if ``cas`` does not match the key's revision. Deleting a key that
+    does not exist succeeds.
     """
 
     key: str
@@ -131,10 +135,10 @@ class DropKey(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
 
 
 class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
-    """Open a lock session. The outcome is its revision.
+    """Open a lock session. The command returns the revision of the new lock session.
 
-    A lock session with a TTL lives as long as the client session returned by ``session_of``, which
-    must already be open.
+    A lock session with a TTL is tied to a client session (see ``session_of``) and ends when that
+    client session ends. The client session must already be open.
     """
 
     id: str
@@ -148,9 +152,9 @@ class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=F
 
 
 class CloseLockSession(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
-    """Close a lock session and release or delete its keys.
+    """Close a lock session, and unlock or delete the keys that it has locked.
 
-    The outcome is 1, or 0 if the lock session does not exist.
+    The command returns 1, or 0 if the lock session does not exist.
     """
 
     id: str
@@ -168,7 +172,11 @@ class ReadKey(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
 
 
 class CheckKey(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
-    """A transaction operation that checks a key's revision, its lock holder or its absence."""
+    """A transaction operation that checks a condition on a key.
+
+    The condition can be that the key has a given revision, is locked by a given session, or does
+    not exist.
+    """
 
     key: str
     revision: int = -1
@@ -192,8 +200,9 @@ class OnNode(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
 class OnService(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
     """A transaction operation that reads, sets or deletes an instance on a node.
 
-    The instance must have one of ``ids`` and may belong to any service. ``set`` replaces it with
-    ``instance`` but keeps its current id. A new instance gets the id of ``instance``.
+    The operation applies to the instance whose id is in ``ids``, regardless of its service. If that
+    instance exists, ``set`` replaces it with ``instance`` and preserves the existing id. Otherwise,
+    ``set`` registers ``instance`` as a new instance.
     """
 
     verb: Literal["get", "set", "delete"]
@@ -205,10 +214,10 @@ class OnService(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
 
 
 class OnCheck(msgspec.Struct, frozen=True, array_like=True, tag=42, gc=False):
-    """A transaction operation that reads, sets or deletes a check of a node or of its instances.
+    """A transaction operation that reads, sets or deletes a health check.
 
-    ``set`` assigns the check to the instance that has one of ``ids``, or to the node if ``ids`` is
-    empty.
+    ``set`` attaches the check to the instance whose id is in ``ids``. If ``ids`` is empty, the
+    check is attached to the node itself.
     """
 
     verb: Literal["get", "set", "delete"]
@@ -227,13 +236,13 @@ Operation = KeyOperation | OnNode | OnService | OnCheck
 
 
 class Transact(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
-    """Apply all operations atomically. The outcome is an encoded ``transactions.Transacted``."""
+    """Apply all operations atomically. The command returns an encoded ``Transacted`` result."""
 
     operations: list[Operation]
 
 
 class FireEvent(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
-    """Publish a user event. The outcome is the event's sequence number.
+    """Publish a user event. The command returns the event's sequence number.
 
     The catalog retains only the most recent events.
     """
@@ -249,15 +258,16 @@ class FireEvent(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
 KeyCommand = PutKey | DropKey | OpenLockSession | CloseLockSession | FireEvent
 """The commands for keys, lock sessions and events.
 
-They are never sent with an ``Origin``, so they are not deduplicated.
+These commands are sent without a client id and sequence number (``Origin``), so the registry does
+not detect duplicates.
 """
 
 
 class PutCheck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """Add or replace a check of an instance, or of a node if ``service`` is empty.
+    """Add or replace a health check. The command returns 0.
 
-    If ``status`` is empty, an existing check keeps its status and a new check starts as critical.
-    The outcome is 0.
+    The check belongs to an instance, or to a node if ``service`` is empty. If ``status`` is empty,
+    an existing check keeps its status and a new check starts as critical.
     """
 
     service: ServiceName
@@ -269,7 +279,7 @@ class PutCheck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class DropCheck(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Remove a check from an instance or a node. The outcome is 0."""
+    """Remove a health check from an instance or a node. The command returns 0."""
 
     service: ServiceName
     id: InstanceId
@@ -278,9 +288,9 @@ class DropCheck(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 
 
 class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """Record the result of a check. The outcome is 0.
+    """Record the result of a health check. The command returns 0.
 
-    A report with the same status and output as before changes nothing.
+    The command has no effect if the check already has this status and output.
     """
 
     service: ServiceName
@@ -292,13 +302,16 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
 
 
 class PutNode(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Register a node or replace its entry. The outcome is 0."""
+    """Register a node, or replace the node's existing entry. The command returns 0."""
 
     entry: NodeEntry
 
 
 class DropNode(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Remove a node and its checks, but keep its instances. The outcome is 0."""
+    """Remove a node and its health checks. The command returns 0.
+
+    The instances on the node stay registered.
+    """
 
     node: NodeName
 
@@ -306,7 +319,7 @@ class DropNode(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 class ReapCheck(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
     """Deregister an instance because its check has been critical since ``since_ms``.
 
-    Only the node that runs the check sends this command. The outcome is 1, or 0 if the check's
+    Only the node that runs the check sends this command. The command returns 1, or 0 if the check's
     status has changed in the meantime.
     """
 
@@ -317,10 +330,11 @@ class ReapCheck(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class RegisterChecked(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """Register an instance and its checks atomically, so that it is never visible without them.
+    """Register an instance together with its health checks in one atomic step.
 
-    The given checks replace all previous checks. A check whose target is unchanged keeps its
-    result, and a new check starts as critical. The outcome is the same as for ``Register``.
+    Clients therefore never see the instance without its checks. The given checks replace all
+    previous checks. A check whose target is unchanged keeps its result, and a new check starts as
+    critical. Like ``Register``, the command returns the incarnation number.
     """
 
     register: Register
@@ -330,25 +344,28 @@ class RegisterChecked(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=F
 class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """Create an identity, or replace its grants and credentials.
 
-    If the identity exists with different grants or credentials, the command is refused unless
-    ``replaces`` is set. The outcome is 1, or 0 if nothing changed.
+    If the identity exists with different grants or credentials, the command is rejected unless
+    ``replaces`` is set. The command returns 1, or 0 if nothing changed.
     """
 
     name: str
     grants: Grants
     sha256: bytes
-    """The SHA-256 hash of the token.
+    """The SHA-256 hash of the identity's new token.
 
-    It is empty if the identity has no token (such as ``anyone``), or if the existing tokens should
-    be kept.
+    The value is empty if the identity has no token (such as ``anyone``), or if the identity should
+    keep its existing tokens.
     """
     lifetime_ms: int = 0
-    """How long the token remains valid, starting now. 0 means that it never expires."""
+    """The lifetime of the token in milliseconds, or 0 if the token never expires."""
     replaces: bool = False
 
 
 class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """Add a token to an identity, and expire its older tokens after a delay. The outcome is 0."""
+    """Add a token to an identity. The command returns 0.
+
+    The identity's older tokens expire after ``others_live_ms`` milliseconds.
+    """
 
     name: str
     sha256: bytes
@@ -358,40 +375,41 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
 class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
     """Delete an identity along with its sessions, instances and locks.
 
-    The outcome is the number of instances removed.
+    The command returns the number of removed instances.
     """
 
     name: str
     has_operators: bool = False
     """True if the nodes have a cluster secret.
 
-    The secret also grants admin access, so the last admin identity can then be revoked safely.
+    Operators can use the secret for admin access. In that case, revoking the last admin identity
+    does not lock them out.
     """
 
 
 class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """Delete expired credentials. The outcome is the number of credentials deleted."""
+    """Delete expired credentials. The command returns the number of deleted credentials."""
 
 
 class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Turn the enforcement of grants on or off. The outcome is 0."""
+    """Enable or disable permission checks for clients. The command returns 0."""
 
     is_enforced: bool
     is_first: bool = False
-    """True if this command enables authentication on a new registry, which initially has no admins
-    other than the node operators.
+    """True if this command is the initial setup of authentication on a new registry.
 
-    Such a command has no effect if an identity has ever been created.
+    An initial setup command is ignored if any identity has ever been created.
     """
     has_operators: bool = False
     """True if the nodes have a cluster secret.
 
-    The secret grants admin access, so no admin identity needs to exist.
+    Operators can use the secret for admin access. In that case, permissions can be enforced even if
+    no admin identity exists.
     """
 
 
 class Secure(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Require nodes to authenticate each other with the cluster secret. The outcome is 0.
+    """Require nodes to authenticate each other with the cluster secret. The command returns 0.
 
     Every node must have stored the secret before this command is proposed.
     """
@@ -400,14 +418,14 @@ class Secure(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 
 
 class Reopen(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Change the authentication mode from "mixed" back to "open". The outcome is 0.
+    """Change the authentication mode from "mixed" back to "open". The command returns 0.
 
     In open mode, nodes can join without the cluster secret.
     """
 
 
 class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Replace the cluster secret with a new one. The outcome is 0.
+    """Replace the cluster secret. The command returns 0.
 
     The nodes in ``node_keys`` must already have stored the new secret. All other nodes lose access
     to the cluster, and all pending invites are canceled.
@@ -420,14 +438,15 @@ class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=Fals
 
 
 class FinishRotation(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """Complete a rotation of the cluster secret. The outcome is 0.
+    """Complete a rotation of the cluster secret. The command returns 0.
 
-    Afterwards, clients can no longer connect with the fingerprint of the previous secret.
+    Afterward, clients can no longer connect with a fingerprint that was derived from the previous
+    secret.
     """
 
 
 class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """Create an invite that lets one machine join as a node. The outcome is 0.
+    """Create an invite that lets one machine join the cluster. The command returns 0.
 
     If ``name`` is not empty, the new node must use that name.
     """
@@ -438,7 +457,7 @@ class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
 
 class AdmitNode(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """Record the key of a node that joined with the secret or an invite. The outcome is 0."""
+    """Record the key of a node that has joined the cluster. The command returns 0."""
 
     node_key: bytes
     name: str
@@ -448,7 +467,10 @@ class AdmitNode(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
 
 
 class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
-    """Permanently reject the key of a node that was removed in ``epoch``. The outcome is 0."""
+    """Permanently revoke the key of a node that was removed from the cluster.
+
+    ``epoch`` is the log epoch in which the node was removed. The command returns 0.
+    """
 
     node_key: bytes
     name: str
@@ -456,10 +478,11 @@ class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False
 
 
 class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """Name the identity on whose behalf a write is made.
+    """Specify the identity on whose behalf a write is made.
 
-    This must be the first command of the write, and it has no outcome. If the identity was revoked
-    or changed in the meantime, the remaining commands are refused with ``IDENTITY_CHANGED``.
+    This must be the first command of the write, and it returns no result. If the identity was
+    revoked or changed after the write was authorized, the remaining commands are rejected with
+    ``IDENTITY_CHANGED``.
     """
 
     name: str
@@ -471,8 +494,8 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     quota: Quota | None = None
     """The quota configured on the node that received the write.
 
-    It is stored in the log entry so that every node enforces the same quota when applying the
-    write.
+    The quota is stored in the log entry so that all nodes enforce the same limits when they apply
+    the write.
     """
 
 
@@ -516,7 +539,10 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 Outcome = int | Refused | bytes
-"""The result of a command, as described in its docstring, or the reason for its refusal."""
+"""The result of a command, or a ``Refused`` value if the command was rejected.
+
+The docstring of each command describes its result.
+"""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -542,18 +568,18 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     origins: Sequence[Origin | None] = ()
     """The client id and sequence number of each write in ``parts``.
 
-    Empty if none of the writes has them.
+    The sequence is empty if no write in the batch has a client id.
     """
     wall_ms: int = 0
-    """The leader's wall clock in Unix time, or 0 in entries written by older versions.
+    """The leader's wall-clock time in Unix milliseconds, or 0 in entries from older versions.
 
-    This is the time shown to users. Cluster time is unsuitable for display, because it pauses while
-    there is no leader.
+    Timestamps that are shown to users come from this field. ``stamp_ms`` is unsuitable for display,
+    because the cluster's logical clock pauses while there is no leader.
     """
     protocols: Sequence[str] = ()
     """The protocol over which each write in ``parts`` arrived.
 
-    Empty if all of the writes are internal.
+    The sequence is empty if the registry generated all of the writes itself.
     """
 
 

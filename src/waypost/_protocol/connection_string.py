@@ -24,7 +24,10 @@ from waypost.errors import Invalid, Unavailable
 
 _SCHEME: Final = "waypost://"
 _VARIABLE: Final = "WAYPOST="
-"""The prefix that 'waypost allow' prints. It is accepted so that the output can be saved as is."""
+"""The prefix that 'waypost allow' prints before a connection string.
+
+The parser strips this prefix, so users can save the command's output to a file without editing it.
+"""
 
 _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
@@ -36,15 +39,22 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     addresses: tuple[Address, ...]
     token: str = ""
     fingerprint: str = ""
-    """The fingerprint of the registry key. If set, requests are sent only to verified nodes."""
+    """The fingerprint of the registry's public key.
+
+    If a fingerprint is set, the client connects only to nodes whose certificate matches the
+    fingerprint.
+    """
     file: Path | None = None
-    """The file that the string was read from, if any. The ``present`` method reloads this file."""
+    """The file from which the connection string was loaded, or None if it was passed directly."""
 
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"
 
     def present(self) -> "ConnectionString":
-        """Return the current value, reloading the file in case the token was replaced.
+        """Return the up-to-date connection string.
+
+        If the string was loaded from a file, read the file again, because the token may have been
+        replaced.
 
         Raises:
             Unavailable: The file cannot be read or parsed.

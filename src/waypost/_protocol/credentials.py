@@ -12,17 +12,18 @@ from zlib import crc32
 SECRET_BYTES: Final = 32
 """The number of random bytes in a generated secret.
 
-It matches the size of the SHA-256 hash under which the secret is stored.
+The registry stores secrets as 32-byte SHA-256 hashes, so a longer secret would add no security.
 """
 HEX_DIGITS_MIN: Final = 30
-"""The minimum number of hexadecimal digits in a user-supplied secret. 30 digits hold 120 bits, so a
-random UUID is accepted.
+"""The minimum number of hexadecimal digits in a user-supplied secret.
+
+Thirty digits hold 120 bits. The minimum is low enough that a random UUID can be used as a secret.
 """
 _DIFFERENT_DIGITS_MIN: Final = 8
 """The minimum number of distinct digits in a user-supplied secret.
 
-This rejects repetitive input. A truly random 30-digit secret fails the test only about once in five
-million times.
+The minimum rules out repetitive secrets such as "abab...". Only about one in five million random
+30-digit secrets has fewer distinct digits.
 """
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _RANDOM_CHARS: Final = 43

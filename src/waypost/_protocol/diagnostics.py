@@ -1,4 +1,4 @@
-"""Responses to the ``Inspect`` requests that ``waypost history`` and ``waypost top`` decode."""
+"""Response types for the diagnostic requests of ``waypost history`` and ``waypost top``."""
 
 from typing import Final
 
@@ -10,7 +10,7 @@ from waypost._protocol.wire import NodeStatus
 from waypost.model import ChangeKind, InstanceId, Record, Revision
 
 LIMIT_MAX: Final = 1_000
-"""The maximum number of changes per history request. It bounds the size of a response."""
+"""The maximum number of changes in one history response. The limit keeps responses small."""
 
 
 class PastChange(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class PastChange(msgspec.Struct, frozen=True):
     """
     address: str
     instance: InstanceView
-    """The instance after the change. Its ``why`` field contains the reason."""
+    """The state of the instance after the change. ``instance.why`` is the reason for the change."""
 
 
 class PastChanges(msgspec.Struct, frozen=True):
@@ -48,7 +48,7 @@ class PastChanges(msgspec.Struct, frozen=True):
 
 class _WireChange(PastChange, frozen=True):
     protocol: str = msgspec.field(name="door")
-    """This field is encoded under its legacy name, which version 1 of the native protocol requires.
+    """The protocol of the change. Version 1 of the wire format uses a legacy name for this field.
     """
 
 
@@ -76,9 +76,9 @@ class PastService(msgspec.Struct, frozen=True):
 
     records: list[Record]
     uncertain: list[InstanceId]
-    """The ids of instances whose state at the requested time has been dropped from the history.
+    """The ids of the instances whose history no longer reaches back to the requested time.
 
-    For these instances, ``records`` contains the earliest later state that is still available.
+    For each of these instances, ``records`` contains the oldest state that is still in the history.
     """
 
 
@@ -97,10 +97,10 @@ class MemberHealth(msgspec.Struct, frozen=True):
 
     name: str
     role: str
-    """The node's role:
+    """The node's role, such as ``leader``, ``follower``, ``candidate`` or ``learner``.
 
-    ``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (etcd only), or ``away`` if the
-    node is not responding.
+    With the etcd engine, the role can also be ``member``. A node that is not responding has the
+    role ``away``.
     """
     votes: bool
     round: int = 0
@@ -116,7 +116,7 @@ class Overview(msgspec.Struct, frozen=True):
     members: list[MemberHealth]
     """The cluster's nodes. This list is filled in only for admins."""
     quorum: int
-    """The number of members that must be up, or 0 with the etcd engine."""
+    """The number of nodes required for a quorum, or 0 if the registry stores its log in etcd."""
     down: int
     """The number of matching services that have no instance available to receive traffic."""
     degraded: int

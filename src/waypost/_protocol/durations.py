@@ -18,7 +18,10 @@ _UNIT_NS: Final = {
     "h": 3600 * 10**9,
     "d": 86_400 * 10**9,
 }
-"""The number of nanoseconds in each unit. Like Go, it accepts both Unicode forms of "µ"."""
+"""The number of nanoseconds in each unit.
+
+As in Go, microseconds can be written with either the micro sign or the Greek letter mu.
+"""
 _NUMBER: Final = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
 _TERM: Final = re.compile(rf"({_NUMBER})({'|'.join(_UNIT_NS)})")
 _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
@@ -26,13 +29,16 @@ _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
 DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|{_TERMS.pattern})$"
 """A regular expression for the strings that ``parse_duration`` accepts, used in JSON schemas."""
 DURATION_CHARS_MAX: Final = 256
-"""The maximum length of a duration. It bounds the size of the integers that parsing produces."""
+"""The maximum number of characters in a duration string.
+
+The limit prevents the parser from doing arithmetic on huge integers.
+"""
 _NS_MAX: Final = 2**63 - 1
 """The longest duration that Go can represent, in nanoseconds (about 292 years)."""
 
 
 def parse_duration(text: str) -> float:
-    """Parse the duration in one of Waypost's own options or parameters.
+    """Parse a duration such as "500ms", "30d" or a plain number of seconds.
 
     Returns:
         The duration in seconds, capped at about 292 years.
@@ -50,13 +56,14 @@ def parse_duration(text: str) -> float:
 
 
 def parse_go_duration(text: str) -> int:
-    """Parse a duration exactly as Go does.
+    """Parse a duration with the same rules as Go's ``time.ParseDuration``.
 
     Returns:
         The duration in nanoseconds.
 
     Raises:
-        ValueError: Go would reject the text. The message is Go's, which Consul's clients expect.
+        ValueError: The text is not a valid Go duration. The message matches Go's error message,
+            because Consul clients expect that wording.
     """
     unsigned = text[1:] if text.startswith(("+", "-")) else text
     ns = 0 if unsigned == "0" else _sum_terms(unsigned)

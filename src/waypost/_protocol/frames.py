@@ -18,7 +18,8 @@ _unpack = _HEAD.unpack_from
 HANDSHAKE_BYTES_MAX: Final = 4 << 10
 """The maximum size of the first frame on a connection.
 
-The sender is still unauthenticated at that point, so a node buffers very little for it.
+The client has not authenticated yet at that point, so the limit is low to prevent memory exhaustion
+attacks.
 """
 
 Frame = tuple[int, int, bytes]

@@ -49,39 +49,61 @@ Either the service and the instance id are empty, or the node is empty.
 CHECKS_PER_OWNER_MAX: Final = 64
 """The maximum number of checks per instance or node.
 
-It is limited because all of them are scanned whenever the health is recomputed.
+Computing an instance's health requires a scan of all its checks, so the limit keeps that scan fast.
 """
 TARGET_CHARS_MAX: Final = 2_048
-"""The maximum length of a target or script argument. It matches the customary limit for URLs."""
+"""The maximum length of a check target or script argument. This is the customary limit for URLs."""
 ARGS_MAX: Final = 64
-"""The maximum number of script arguments. It bounds the size of a check in the log."""
+"""The maximum number of script arguments.
+
+Check definitions are stored in the replicated log, so their size must be bounded.
+"""
 OUTPUT_BYTES_MAX: Final = 4_096
-"""The maximum size of the stored check output. It matches Consul's default."""
+"""The maximum size of the stored check output. Consul uses the same limit by default."""
 BODY_CHARS_MAX: Final = 4_096
-"""The maximum length of a probe's request body. Every node stores it, so it is kept small."""
+"""The maximum length of a probe's request body.
+
+Every node stores a copy of the body, so the limit is low.
+"""
 HEADERS_MAX: Final = 32
-"""The maximum number of probe headers. It bounds the size of a check in the log."""
+"""The maximum number of HTTP headers in a probe.
+
+Check definitions are stored in the replicated log, so their size must be bounded.
+"""
 HEADER_CHARS_MAX: Final = 8_192
-"""The maximum length of a header value. It is large enough for access tokens."""
+"""The maximum length of a header value. The limit leaves room for long access tokens."""
 INTERVAL_MS_MIN: Final = 1_000
-"""The shortest probe interval. It matches Consul's minimum and limits the load on targets."""
+"""The shortest allowed probe interval.
+
+More frequent probes could overload the target. Consul has the same minimum.
+"""
 INTERVAL_MS_DEFAULT: Final = 10_000
-"""The default probe interval, which balances detection time against probe load."""
+"""The default probe interval.
+
+A shorter interval would detect failures sooner, but would put more load on the target.
+"""
 INTERVAL_MS_MAX: Final = 24 * 3_600_000
-"""The longest probe interval. A check that runs less than daily is probably a unit mistake."""
+"""The longest allowed probe interval.
+
+An interval of more than a day usually means that the user specified the wrong time unit.
+"""
 TIMEOUT_MS_DEFAULT: Final = 10_000
-"""The default probe timeout. It matches Consul's default for HTTP and TCP checks."""
+"""The default probe timeout. Consul uses the same default for HTTP and TCP checks."""
 CHECK_TTL_MS_MIN: Final = 50
-"""The shortest check TTL. A shorter TTL would expire from scheduling delays alone."""
+"""The shortest allowed check TTL.
+
+With a shorter TTL, normal scheduling delays would be enough to make the check expire.
+"""
 CHECK_TTL_MS_MAX: Final = 3_650 * 24 * 3_600_000
 """The longest check TTL, ten years.
 
 Clients can use such a large TTL for a check that should never expire.
 """
 IN_A_ROW_MAX: Final = 100
-"""The upper limit for ``up_after`` and ``down_after``.
+"""The maximum number of consecutive probe results that a check may require to change status.
 
-With larger values, a check would practically never change its status.
+The limit applies to ``up_after`` and ``down_after``. With larger values, a check would almost never
+change its status.
 """
 DEREGISTER_AFTER_MS_MAX: Final = CHECK_TTL_MS_MAX
 """The longest allowed delay before a critical instance is deregistered.
@@ -89,12 +111,13 @@ DEREGISTER_AFTER_MS_MAX: Final = CHECK_TTL_MS_MAX
 Ten years effectively means "never".
 """
 NODE_CHARS_MAX: Final = 253
-"""The maximum length of a node name, which is the maximum length of a DNS name."""
+"""The maximum length of a node name. Node names are usually host names, so the DNS limit applies.
+"""
 PROBE_HEADER: Final = "waypost-probe"
 """The header that is added to every HTTP health probe.
 
-A probe may target the registry itself. The header prevents such a probe from being treated as a
-trusted local client.
+A check can target the registry's own HTTP API. The registry uses this header to recognize such
+probes, so that it does not give them the permissions of a local client.
 """
 
 _PRINTED: Final[re.Pattern[str]] = re.compile(r"[^\x00-\x1f\x7f]+")
@@ -113,10 +136,10 @@ _FINDINGS: Final = re.compile(
     r"(?<=: )(it needs a token|it refuses its address as Host|this node may not connect|timed out"
     r"|[Cc]onnection refused|(?!40[13]|421)[1-5]\d\d\b)"
 )
-"""Matches the fixed phrases in a probe's output that may be copied into an instance's ``why``
-field.
+"""Matches the known failure phrases in a probe's output, such as "timed out".
 
-The matched text is replicated to all nodes, so the phrases must stay the same across versions.
+Only these phrases are copied into an instance's ``why`` field. That field is part of the replicated
+state, so all versions must match the same phrases.
 """
 
 
@@ -159,7 +182,10 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     down_after: int = 2
     """The number of consecutive failed probes that make the check critical."""
     deregister_after_ms: int = 0
-    """How long the check may stay critical before the instance is deregistered. 0 means forever."""
+    """How long the check may stay critical before the instance is deregistered.
+
+    A value of 0 disables automatic deregistration.
+    """
     notes: str = ""
     tls: bool = False
     """Whether a ``tcp`` or ``grpc`` check uses TLS.
@@ -175,7 +201,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tls_server_name: str = ""
     """The name to expect in the target's certificate. Defaults to the host in ``target``."""
     external: str = ""
-    """The definition of a ``manual`` check for use by an external prober.
+    """The probe definition that an external program uses to run a ``manual`` check.
 
     The format depends on the API that registered the check. The registry stores the value without
     interpreting it.
@@ -189,7 +215,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def probe_timeout_ms(self) -> int:
-        """The effective probe timeout. Probes of the same check never overlap."""
+        """The probe timeout in milliseconds, with the default applied if ``timeout_ms`` is 0."""
         return self.timeout_ms or min(TIMEOUT_MS_DEFAULT, self.interval_ms)
 
 
@@ -220,7 +246,10 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tagged_addresses: dict[str, str] = {}
     meta: dict[str, str] = {}
     revision: Revision = 0
-    """The revision at which the entry last changed. The registry sets it, so requests use 0."""
+    """The revision at which the entry last changed.
+
+    The registry assigns this value. Clients leave it at 0 in requests.
+    """
 
 
 SEVERITIES: Final[dict[Health, int]] = {
@@ -263,7 +292,7 @@ def _why_unlisted(state: CheckState) -> str:
         return ""
     found = _FINDINGS.search(state.output.partition("Output:")[0])
     finding = f" ({found[0]})" if found else ""
-    # This text is stored in records, so it must be the same in all versions.
+    # This text becomes part of the replicated state, so all versions must produce identical text.
     return f": not listed until it answers a call of {protocol}{finding}"
 
 
@@ -275,9 +304,9 @@ def cut_output(output: str) -> str:
 
 
 def validate_check(check: Check, scripts_on: NodeName = "") -> None:
-    """Raise ``Invalid`` unless every field of a check is within its limits.
+    """Validate the fields of a health check, and raise ``Invalid`` if any is out of range.
 
-    A script check is accepted only if it is assigned to the node ``scripts_on``.
+    A script check is valid only if it is assigned to the node named by ``scripts_on``.
     """
     validate_check_id(check.id)
     if check.kind == "script" or check.args or check.runs_on:
@@ -312,7 +341,7 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
 
 
 def validate_checks(checks: Sequence[Check]) -> None:
-    """Raise ``Invalid`` unless the checks are valid as the complete set for one instance."""
+    """Raise ``Invalid`` if there are too many checks, duplicate ids or invalid checks."""
     if len(checks) > CHECKS_PER_OWNER_MAX:
         raise _invalid("checks", f"{len(checks)} entries", CHECKS_PER_OWNER_MAX)
     known: set[str] = set()

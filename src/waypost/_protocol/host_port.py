@@ -28,18 +28,20 @@ def split_host_port(address: str) -> tuple[str, int]:
 
 
 def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
-    """Validate and split an address that comes from a user or from another system.
+    """Validate an untrusted ``host:port`` address, and split it into its host and port.
 
     Args:
-        text: The address. An IPv6 host may lack its brackets, as in Dubbo's URLs. The last group
-            is then the port if a port is required, and part of the host otherwise.
-        default_port: The port of an address that has none. By default, a port is required.
+        text: The address. An IPv6 host may be written without brackets, as in Dubbo URLs. In that
+            case, the text after the last colon is treated as the port only if ``default_port`` is
+            None.
+        default_port: The port to use if the address has no port. If None, the address must include
+            a port.
 
     Returns:
         The host without brackets, and the port.
 
     Raises:
-        ValueError: The address is malformed. The message names the part that is wrong.
+        ValueError: The address is malformed. The message identifies the invalid part.
     """
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
@@ -51,8 +53,9 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         host, colon, port = text.rpartition(":")
         if not colon or (":" in host and default_port is not None):
             host, colon = text, ""
-        # An IPv6 address without a port, such as "fe80::1", is wrongly split into "fe80:" and "1".
-        # Detect this by the single trailing colon.
+        # The split above turns an IPv6 address without a port, such as "fe80::1", into the host
+        # "fe80:" and the port "1". Reject such a host, which is recognizable by its single trailing
+        # colon.
         is_cut = host.endswith(":") and not host.endswith("::")
         is_valid = (
             not is_cut and (_IPV6 if host.count(":") > 1 else _NAME).fullmatch(host) is not None

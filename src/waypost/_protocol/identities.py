@@ -21,28 +21,36 @@ from waypost.model import validate_service
 IDENTITIES_MAX: Final = 10_000
 """The maximum number of identities.
 
-It is limited because changing one identity requires a scan of all identities.
+Changing one identity requires a scan of all identities, so the limit keeps such changes fast.
 """
 CREDENTIALS_MAX: Final = 4
 """The maximum number of tokens per identity.
 
-More than one is needed because old tokens stay valid for a while after a rotation.
+An identity needs several tokens during a rotation, because the old tokens stay valid for a while.
 """
 PATTERNS_MAX: Final = 256
-"""The maximum number of patterns in an identity's grants. Permission checks scan them linearly."""
+"""The maximum number of patterns in an identity's grants.
+
+Permission checks scan the patterns linearly, so the limit keeps those checks fast.
+"""
 _PATTERN_CHARS_MAX: Final = 512
-"""The maximum length of a pattern. It bounds the size of an identity in the log and snapshots."""
+"""The maximum length of a pattern.
+
+Identities are stored in the log and in snapshots, so their size must be bounded.
+"""
 ANYONE: Final = "anyone"
 """The identity of clients that send no token."""
 LOCAL: Final = "local"
-"""The identity of tokenless clients on the node's own machine. If defined, it overrides ``anyone``.
+"""The identity of clients that send no token and run on the same machine as the node.
+
+If this identity is defined, such clients use it instead of the ``anyone`` identity.
 """
 DNS: Final = "dns"
 """The identity of DNS clients, which cannot send a token."""
 WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
-"""The identities for clients without a token.
+"""The built-in identities for clients without a token.
 
-The way in which a client connects determines which of them applies.
+The registry selects one of these identities based on the client's protocol and address.
 """
 OPERATOR: Final = "operator"
 """The identity of clients that have the cluster secret or connect through a node's Unix socket."""
@@ -51,7 +59,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 TOKEN_PREFIX: Final = "wpt_"
 INVITE_PREFIX: Final = "wpn_"
 WARN_OF_END_MS: Final = 7 * 86_400_000
-"""How long before its expiry a token starts to trigger warnings.
+"""How far in advance to warn that a token is about to expire.
 
 A week leaves enough time to rotate the token.
 """
@@ -107,7 +115,10 @@ class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), 0)}
-"""Built-in identities, which apply until an admin defines an identity with the same name."""
+"""The default definitions of built-in identities.
+
+An admin can override a default by creating an identity with the same name.
+"""
 
 
 def covers(patterns: Collection[str], name: str) -> bool:
@@ -218,8 +229,8 @@ def sha256_of(token: str) -> bytes:
 def sha256_of_name(name: str) -> bytes:
     """Return the hash under which the registry stores a name from a client certificate.
 
-    The name is not secret, so it must not be usable as a token. The 0xFF prefix guarantees this,
-    because that byte never occurs in UTF-8.
+    The name is not secret, so its hash must never equal the hash of a token. The name is therefore
+    prefixed with the byte 0xFF, which cannot occur in a UTF-8 encoded token.
     """
     return sha256(b"\xff" + name.encode()).digest()
 

@@ -8,7 +8,10 @@ from waypost._protocol.durations import parse_duration
 from waypost.errors import Invalid
 
 _AGO: Final = re.compile(r"[^:]*[smhd]")
-"""Matches an age. The unit is required, because a plain number such as 20261224 is a date."""
+"""Matches a relative time such as "2h".
+
+The unit is required, because a plain number such as 20261224 is parsed as a date.
+"""
 _OF_DAY: Final = re.compile(r"[0-9]{1,2}:.*")
 
 

@@ -23,7 +23,10 @@ from waypost._protocol.certificates import fingerprint_of
 from waypost.errors import Unavailable
 
 _NODE_CACHE_MAX: Final = 64
-"""The number of verified certificates to cache. It covers all nodes of several clusters."""
+"""The maximum number of verified certificates to cache.
+
+Each node has one certificate, so the cache is large enough for several clusters.
+"""
 _REGISTRY_OF_NODE: Final = bytes.fromhex("06146983e1af8ed6ffbbaab6f583c2b686fffa94c450")
 """The DER encoding of ``certificates.REGISTRY_OF_NODE``."""
 
@@ -57,7 +60,8 @@ def _parse(certificate: bytes) -> tuple[bytes, bytes, bytes]:
     for extension in _children(extensions):
         oid, *_, value = _children(extension)
         if oid == _REGISTRY_OF_NODE:
-            # The first byte of a bit string is its number of unused bits.
+            # Skip the first byte of the signature. In a DER bit string, that byte holds the number
+            # of unused bits.
             return signed, _content(signature)[1:], _content(value)
     raise ValueError("The certificate has no registry key.")
 

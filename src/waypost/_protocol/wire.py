@@ -31,8 +31,8 @@ PROTOCOL_VERSION: Final = 1
 WRITES_PER_CLIENT: Final = 16
 """The number of recent writes per client that the server remembers in order to detect duplicates.
 
-This limits the memory used per client. It also limits the number of writes that a client can safely
-retry.
+The limit bounds the server's memory use per client. A client must not retry an older write, because
+the server could no longer recognize it as a duplicate.
 """
 
 # Frames sent by clients
@@ -67,10 +67,9 @@ The body has the same format as in an ``AUDIT`` frame.
 LOAD: Final = 22
 INSPECT: Final = 23
 CHOICE: Final = 24
-"""The frame kind in which a client reports the instance that it picked, in response to a ``WHICH``
-frame.
+"""The frame kind with which a client reports the instance that its load balancer picked.
 
-The frame id is the id of the watch.
+The client sends this frame in response to a ``WHICH`` frame, and uses the watch id as the frame id.
 """
 
 # Frames sent by either side
@@ -97,50 +96,64 @@ SUPERSEDED: Final = 47
 PIECE: Final = 48
 ALLOWED: Final = 49
 PACE: Final = 50
-"""The frame kind of the response to a ``LOAD`` frame.
+"""The frame kind with which a node acknowledges a load report (a ``LOAD`` frame).
 
 The body is the number of milliseconds until the client should send its next load report.
 """
 WEIGHTS: Final = 51
 WHICH: Final = 52
-"""The frame kind that asks a client to report the next instance that its load balancer picks."""
+"""The frame kind with which a node requests a report of the client's next load-balancing pick."""
 
 REQUEST_BYTES_MAX: Final = 1 << 20
-"""The largest frame that a node accepts from a client. It bounds the buffer per connection."""
+"""The maximum size of a frame that a node accepts from a client.
+
+The limit bounds the memory that the node needs to buffer input from one connection.
+"""
 RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts.
 
 One frame must be able to hold all instances of a large service.
 """
 RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
-"""The maximum number of records per snapshot frame, so that no frame takes long to decode."""
+"""The maximum number of records per snapshot frame.
+
+Larger snapshots are split into several frames, so that each frame can be decoded quickly.
+"""
 CHECKS_PER_RESPONSE_MAX: Final = 1_000
-"""The maximum number of checks in a ``Checked`` response. It bounds the size of the frame."""
+"""The maximum number of health checks in one response. The limit keeps the response small."""
 COMMANDS_PER_WRITE_MAX: Final = 4096
 """The maximum number of commands per write.
 
-It is limited because the node blocks the event loop while it applies a write.
+Applying a write blocks the node's event loop, so a larger write would delay other clients.
 """
 WATCHES_PER_CONNECTION_MAX: Final = 10_000
-"""The maximum number of watches per connection. It bounds the memory that one client can use."""
+"""The maximum number of watches per connection.
+
+The limit prevents a single client from exhausting the node's memory.
+"""
 SESSION_CHARS_MAX: Final = 64
 """The maximum length of a session id.
 
-It is enough for a UUID, and is kept small because the id is stored with every instance.
+The limit leaves room for a UUID. The id is stored with every instance, so longer ids would waste
+memory.
 """
 CLIENT_CHARS_MAX: Final = 64
 """The maximum length of a client id.
 
-It is enough for a UUID, and is kept small because the id is stored with every write in the log.
+The limit leaves room for a UUID. The id is stored with every write, so longer ids would bloat the
+log.
 """
 DRAIN_MS_MAX: Final = 600_000
-"""The longest drain deadline. It bounds how long a node waits for unresponsive watchers."""
+"""The longest deadline that a drain request may specify.
+
+The limit prevents a node from waiting indefinitely for unresponsive watchers.
+"""
 PING_MS: Final = 1_000
-"""The longest time between two frames from a client. An idle client sends a ping."""
+"""The keep-alive interval. A client sends a ping if it has sent nothing else for this long."""
 DEADLINE_MS: Final = 5_000
 """How long either side waits for a frame before disconnecting.
 
-It spans several ping intervals, so one late ping does not close the connection.
+The timeout spans several ping intervals, so a single late ping does not close the connection.
 """
 
 Consistency = Literal["default", "linearizable"]
@@ -195,7 +208,7 @@ class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     session: str
     ttl_ms: int
-    """The lease, which is how long the session survives without any frame from the client."""
+    """The session's TTL. The session expires if the client sends no frames for this long."""
     grace_ms: int
     """The grace period, which is how long the session survives after its connection is lost."""
 
@@ -211,9 +224,9 @@ class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An instance that is registered under a session.
+    """A reference to an instance that is registered under a session.
 
-    In a SUPERSEDED frame, it identifies an instance that another session has taken over.
+    In a SUPERSEDED frame, this struct identifies the instance that another session has taken over.
     """
 
     service: ServiceName
@@ -222,12 +235,18 @@ class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to an ATTACH frame. It extends ``Outcomes`` with the session's instances."""
+    """The response to an ATTACH frame.
+
+    The response has the same fields as ``Outcomes``, plus a list of the session's instances.
+    """
 
     revision: Revision
     outcomes: list[Outcome]
     holds: list[Holding] | None = None
-    """The session's instances as of ``revision`` or later, or None if the node omits them."""
+    """The instances that are registered under the session, or None if the node did not send them.
+
+    The list is at least as recent as ``revision``.
+    """
 
 
 class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -237,7 +256,10 @@ class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
     query: Query = PLAIN_QUERY
     consistency: Consistency = "default"
     max_stale_ms: int = -1
-    """The maximum age of the data, or -1 for no limit. Older data causes a ``too-stale`` error."""
+    """The maximum acceptable age of the data, or -1 for no limit.
+
+    If the node's data is older, the request fails with a ``too-stale`` error.
+    """
     min_revision: Revision = 0
     """The latest revision that the client has seen. The response must be at least this recent."""
 
@@ -263,7 +285,11 @@ class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Checked(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to a ``CHECKS`` frame, with the checks of a service's instances and nodes."""
+    """The response to a ``CHECKS`` frame.
+
+    The response lists the health checks of a service's instances and of the nodes that those
+    instances run on.
+    """
 
     revision: Revision
     checks: list[CheckState]
@@ -281,9 +307,9 @@ class ServiceSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     """The revision at which the service last changed."""
     name: str = ""
-    """The original spelling of the service name, taken from the oldest instance.
+    """The service name as it was spelled when the oldest instance was registered.
 
-    Empty if it equals the normalized name in ``service``.
+    The value is empty if that spelling equals the normalized name in ``service``.
     """
     since_ms: int = 0
     """The cluster time of the most recent health change among the instances."""
@@ -297,8 +323,9 @@ class ServiceSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request to stream the changes of one service, or of all services if the name is empty.
 
-    If ``since`` is 0, the stream starts with a ``Snapshot``. Otherwise it starts with the changes
-    after that revision, or with a ``Snapshot`` if some of them are no longer in the history.
+    If ``since`` is 0, the stream starts with a ``Snapshot``. Otherwise, the stream starts with the
+    changes after that revision. If the node no longer has all of those changes, it sends a
+    ``Snapshot`` instead.
     """
 
     service: ServiceName
@@ -312,13 +339,15 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     decisions.
     """
     partial: bool = False
-    """If True, a watch on all services omits the services that the client may not access, instead
-    of failing.
+    """Whether a watch on all services skips the services that the client may not access.
+
+    If False, such a watch fails unless the client may access every service.
     """
     holds_other_sites: bool = False
     """Whether the client has cached instances from remote sites.
 
-    The ``since`` revision applies only to instances of the local site.
+    The node needs this flag when it resumes a watch, because the ``since`` revision covers only the
+    instances of the local site.
     """
 
 
@@ -329,8 +358,10 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
-    """The start of the time range for a ``history`` request, or the point in time for an ``at``
-    request, as Unix time in milliseconds.
+    """A Unix time in milliseconds.
+
+    For a ``history`` request, this is the start of the time range. For an ``at`` request, this is
+    the time at which to look up the service's instances.
     """
     before: Revision = 0
     limit: int = 20
@@ -357,14 +388,15 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request to stop routing new calls to an instance.
 
-    The node responds when every watcher has confirmed the change, or at the deadline.
+    The node responds once all watching clients have acknowledged the drain, or when the deadline
+    passes.
     """
 
     service: ServiceName
     id: InstanceId
     deadline_ms: int = 10_000
     incarnation: int = 0
-    """The incarnation to drain, or 0 for any incarnation."""
+    """The incarnation number that the instance must have, or 0 to skip this check."""
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -376,7 +408,7 @@ class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     watchers: int
     unseen: int
-    """The number of watchers that did not confirm before the deadline."""
+    """The number of watching clients that did not acknowledge the drain before the deadline."""
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -403,8 +435,8 @@ class SiteStatus(msgspec.Struct, frozen=True, gc=False):
     up: bool
     """Whether the node is connected to the remote site.
 
-    While it is disconnected, the node serves the last known state, and ``unready_reason`` describes
-    the cause.
+    While the connection is down, the node serves the site's last known instances, and
+    ``unready_reason`` explains why the connection failed.
     """
     revision: Revision
     """The revision of the locally cached data.
@@ -412,8 +444,9 @@ class SiteStatus(msgspec.Struct, frozen=True, gc=False):
     This is a revision number of the remote site, not of the local site.
     """
     age_ms: int | None
-    """An upper bound on the age of the locally cached data, or None if this node has not reached
-    the site since startup.
+    """The maximum age of the data that this node has cached for the remote site.
+
+    The value is None if this node has not connected to the site since startup.
     """
     services: int
     instances: int
@@ -442,7 +475,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     members: list[str]
     data_dir: str = ""
     released: bool = True
-    """Whether a quorum of members has stored all entries from earlier epochs."""
+    """Whether a quorum of members has stored all log entries from before the last reconfiguration.
+    """
     age_ms: int = 0
     """An upper bound on how far this node's state lags behind the leader's state, in milliseconds.
     """
@@ -460,9 +494,10 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     without_token: list[str] = []
     """Descriptions of the permissions that clients without a token have in enforced mode."""
     build: str = ""
-    """``compiled`` if the node uses the C extension, and ``python`` otherwise."""
+    """The build type, which is ``compiled`` if the C extension is in use and ``python`` otherwise.
+    """
     site: str = ""
-    """The name of the local site. It is set only if the node watches other sites."""
+    """The name of the local site, or "" if the node does not watch any remote sites."""
     sites: list[SiteStatus] = []
 
 
@@ -494,25 +529,26 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The node id, which is generated randomly when the data directory is created."""
     address: str
     role: str
-    """The node's role:
+    """The node's role, which is ``leader``, ``follower`` or ``learner``.
 
-    ``leader``, ``follower``, ``learner``, or ``away`` if the node is not responding.
+    A node that is not responding has the role ``away``.
     """
     votes: bool
     held: int
     """The index of the last log entry that the node is known to have stored.
 
-    Only the leader has this information about other nodes.
+    Only the leader tracks this index for other nodes.
     """
     last_contact_ms: int
-    """The time since the responding node last had contact with this node.
+    """The number of milliseconds since this member last communicated with the responding node.
 
-    It is 0 for the responding node itself, and -1 if there has been no contact.
+    The value is 0 if this member is the responding node, and -1 if the two nodes have never
+    communicated.
     """
     admitted_by: str = ""
-    """How the node authenticated when it joined:
+    """The credential with which the node joined, either ``secret`` or ``invite``.
 
-    ``secret`` or ``invite``. Empty if the cluster does not authenticate its nodes.
+    The value is empty if the cluster does not authenticate its nodes.
     """
 
 
@@ -568,25 +604,22 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ms: int = 0
     """A token lifetime in milliseconds.
 
-    For ``allow``, it applies to the new token, and 0 means no expiry. For ``rotate``, it is the
-    remaining lifetime of the older tokens.
+    For the ``allow`` operation, this is the lifetime of the new token, and 0 means no expiry. For
+    the ``rotate`` operation, this is how long the older tokens remain valid.
     """
     replaces: bool = False
     """Whether the ``allow`` operation may overwrite an existing identity."""
     anyway: bool = False
-    """Whether the ``secure`` and ``enforce`` operations should proceed even if they would lock
-    clients out.
-    """
+    """Whether to proceed with ``secure`` or ``enforce`` even if some clients would lose access."""
     secret: str = ""
     """The new secret for ``rotate-secret``. If empty, the node generates one."""
     without: tuple[str, ...] = ()
-    """The members that the ``rotate-secret`` operation must not send the new secret to."""
+    """The nodes that must not receive the new secret during a ``rotate-secret`` operation."""
     learners: tuple[str, ...] = ()
-    """The learners (non-voting nodes) that the ``rotate-secret`` operation should send the new
-    secret to.
+    """The learners (non-voting nodes) that receive the new secret during ``rotate-secret``.
 
-    They must be listed explicitly, because an attacker with the old secret could have joined as a
-    learner.
+    Learners must be listed explicitly, because an attacker with the old secret could have joined as
+    a learner.
     """
     sends_secret: bool = True
     """Whether the ``secure`` operation may send the cluster secret in plaintext to nodes that do
@@ -614,8 +647,8 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: int = 0
     """The result of the operation.
 
-    For ``allow``, it is 1 if anything changed. For ``revoke``, it is the number of instances
-    removed.
+    The ``allow`` operation returns 1 if the identity was created or changed. The ``revoke``
+    operation returns the number of removed instances.
     """
     fingerprint: str = ""
     """The registry fingerprint for connection strings, or "" if the cluster has no secret."""

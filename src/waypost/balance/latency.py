@@ -34,30 +34,34 @@ from math import exp
 from waypost.balance.endpoint import Endpoint
 
 TAU_NS = 10_000_000_000
-"""The time constant of the decay. Finagle and Linkerd also use 10 s."""
+"""The time constant with which old latency samples decay. Finagle and Linkerd also use 10 s."""
 ALIKE = 2.0
 """Two latency estimates are treated as equal if they differ by at most this factor.
 
 Smaller differences are usually measurement noise.
 """
 PATIENCE = 2.0
-"""The threshold at which abandoned calls count as a failure, as a multiple of the average latency.
+"""The threshold for treating abandoned calls as a failure, as a multiple of the average latency.
 
-The threshold applies to the total time that the callers waited. As with ``ALIKE``, anything up to
-twice the average is considered normal.
+If the total time spent waiting for an instance's abandoned calls exceeds this threshold, they count
+as one failure. Response times of up to twice the average are considered normal.
 """
 SLOWEST = 8.0
-"""The most that one response can count, as a multiple of the pool's average response time.
+"""The cap on a recorded response time, as a multiple of the pool's average response time.
 
-The cap keeps a single pause from dominating an instance's estimate.
+The cap keeps a single pause from dominating an instance's latency estimate.
 """
 PENALTY = 50.0
 """The relative latency that is assigned to an instance after two consecutive failures.
 
-It decays to ``ALIKE`` in about half a minute, after which the instance is tried again.
+The penalty decays to a normal value in about half a minute, and the instance then receives calls
+again.
 """
 USUAL_STEP = 1 / 8
-"""The weight of one response in the pool's average. TCP smooths round-trip times the same way."""
+"""The weight of each new response in the pool's moving average of response times.
+
+TCP uses the same weight to smooth round-trip times.
+"""
 SILENCE_NS_MAX = 1_000_000_000
 """The maximum time by which the decay clock advances between two calls.
 
@@ -98,17 +102,18 @@ class Latency:
         self._endpoints: tuple[Endpoint, ...] = ()
         self.last_contact_ns = self._last_response_ns = clock()
         self._now_ns = 0
-        """The decay clock, which follows the real clock but skips long idle periods."""
+        """The time used for decaying the estimates. It advances like real time, except when idle.
+        """
         self._origin_ns = 0
         self._responses = 0
         self.usual_ns = 0.0
         """The pool's average response time, or 0 before the first response."""
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Set the endpoints to track. New and returning endpoints start at the pool's average.
+        """Set the endpoints to track, and give newly added endpoints the pool's average latency.
 
-        Otherwise, an instance that recovers from an outage would have a cost that has decayed to
-        almost zero, and would win every comparison.
+        An instance that returns after an outage must not keep its old estimate. That estimate has
+        decayed to almost zero, so the instance would win every comparison.
         """
         before = set(self._endpoints)
         for endpoint in endpoints:
@@ -172,7 +177,8 @@ class Latency:
         """Return a response time relative to the pool's average, and update the average."""
         usual_ns = self.usual_ns or max(elapsed_ns, 1)
         ratio = min(elapsed_ns / usual_ns, SLOWEST)
-        # The first response is often slow, so the second response replaces it entirely.
+        # The first response is often unusually slow, so the second response overwrites the average
+        # instead of being blended into it.
         step = max(1 / max(self._responses, 1), USUAL_STEP)
         self._responses += 1
         self.usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)

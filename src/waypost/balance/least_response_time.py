@@ -31,7 +31,7 @@ from waypost.balance.shares import lottery
 
 
 class LeastResponseTime:
-    """Picks the better of two random instances."""
+    """A policy that samples two random instances and picks the one expected to respond sooner."""
 
     __slots__ = ("_endpoints", "_random", "compared")
 
@@ -48,7 +48,10 @@ class LeastResponseTime:
         self._endpoints = endpoints if is_even else lottery(endpoints, weights, self._random())
 
     def choose(self, endpoints: Sequence[Endpoint] = ()) -> Endpoint:
-        """Pick the better of two samples from ``endpoints``, which defaults to all endpoints."""
+        """Sample two endpoints at random, and return the one that is expected to respond sooner.
+
+        If ``endpoints`` is empty, sample from all endpoints.
+        """
         endpoints = endpoints or self._endpoints
         n = len(endpoints)
         # Draw one of the n * (n - 1) ordered pairs with a single random number. The second endpoint

@@ -21,23 +21,34 @@ from waypost.model import InstanceId, LoadReport
 REPORT_S: Final = 0.05
 """The shortest interval between load reports, and between weight updates.
 
-It is short because stale weights make all consumers send their calls to the same instances.
+Stale weights would make all consumers send their calls to the same instances, so the interval is
+short.
 """
 LIGHTEST: Final = 0.003
-"""The lowest weight.
+"""The minimum weight of an instance.
 
-It is above 0 so that a slow instance still receives a few calls, which reveal when it has
-recovered.
+A slow instance must still receive a few calls, so that its recovery can be detected.
 """
 _DECAY: Final = 0.95
-"""The factor by which the totals decay at each weight update, so that they span about 20 updates.
+"""The factor by which the load totals are multiplied at each weight update.
+
+With this factor, the totals reflect roughly the last 20 updates.
 """
 _SPEED_EXPONENT: Final = 8
-"""How sharply slow responses reduce a weight. It was tuned with ``benchmarks/balancing``."""
+"""The exponent that controls how strongly slow responses reduce an instance's weight.
+
+The value was tuned with ``benchmarks/balancing``.
+"""
 _QUEUE_EXPONENT: Final = 1.5
-"""How sharply a long queue reduces a weight. It was tuned with ``benchmarks/balancing``."""
+"""The exponent that controls how strongly a long request queue reduces an instance's weight.
+
+The value was tuned with ``benchmarks/balancing``.
+"""
 _ALIKE_S: Final = 0.003
-"""An offset added to response times, so that differences of a millisecond or so are ignored."""
+"""An offset that is added to response times before they are compared.
+
+The offset keeps differences of about a millisecond from affecting the weights.
+"""
 _FAILURE: Final = 8
 """Each failure counts as this many typical response times.
 
@@ -46,15 +57,18 @@ Without this penalty, an instance that fails quickly would appear fast.
 _ROUNDS_OPEN: Final = 4
 """The number of weight updates for which a reported count of open requests stays valid.
 
-This tolerates reports that arrive a little late.
+Keeping the count for several updates bridges the gap when the next report is late.
 """
 _ROUNDS_SILENT: Final = 200
-"""The number of weight updates without a report after which an instance is forgotten.
+"""The number of weight updates without a report after which an instance's data is discarded.
 
-By then, its totals have decayed to almost zero.
+After this many updates, the instance's load totals have decayed to almost zero.
 """
 _PROCESSES_MAX: Final = 256
-"""The number of processes tracked per instance. It bounds memory as workers are replaced."""
+"""The maximum number of worker processes tracked per instance.
+
+Without a limit, entries would accumulate as a server replaces its workers.
+"""
 
 
 class _Sums:
@@ -64,7 +78,11 @@ class _Sums:
         self.completed = self.failed = self.open_s = self.open = 0.0
         self.round = 0
         self.by_process: dict[int, tuple[int, float]] = {}
-        """For each process, the update number of its last report and its count of open requests."""
+        """A map from each process id to the process's latest report.
+
+        Each value contains the number of the weight update in which the report arrived, and the
+        reported count of open requests.
+        """
 
 
 class LoadWeights:
@@ -111,10 +129,10 @@ class LoadWeights:
 
 
 def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
-    """Return the median response time and the mean number of open requests.
+    """Return the service's median response time and its mean number of open requests.
 
-    Both are weighted by completed requests. Otherwise, slow instances would define the norm once
-    they made up half of the service.
+    Both statistics weight each instance by its number of completed requests. Without this
+    weighting, slow instances would be treated as normal as soon as half of the instances were slow.
     """
     responding = sorted((s.open_s / s.completed, s.completed) for s in everybody if s.completed)
     if not responding:

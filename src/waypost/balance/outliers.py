@@ -1,7 +1,7 @@
-"""Detects instances that fail more or respond more slowly than their peers.
+"""Detects instances that fail more often or respond more slowly than their peers.
 
-Every rule compares an instance with the median of the other instances, so a problem that affects
-them all, such as a database outage, ejects none.
+Every rule compares an instance with the median of the other instances. A problem that affects all
+instances, such as a database outage, therefore does not cause any ejections.
 
 Sources: Envoy's outlier detection, and gRFC A50.
 """
@@ -21,28 +21,43 @@ The duration doubles each time that the instance is ejected again.
 EJECTED_NS_MAX: Final = 300_000_000_000
 """The longest ejection, which matches Envoy's default of 300 s."""
 _FORGIVEN_NS: Final = 30_000_000_000
-"""How long after an ejection ends the instance's ejection duration is reset to ``EJECTED_NS``.
+"""How long an instance must go without another ejection before its ejection backoff is reset.
 
-This is longer than the slow start period, so the instance must first handle its full share of calls
-without being ejected again.
+The time is longer than the slow start period, so the instance must first prove that it can handle
+its full share of calls.
 """
 _STEP: Final = 1 / 32
-"""The weight of one call in the failure rate, so that a few failures cannot cause an ejection."""
+"""The weight of each call in the moving average of the failure rate.
+
+The weight is small so that a few isolated failures cannot cause an ejection.
+"""
 _UNLIKELY: Final = 1e-4
 """The significance level for ejecting an instance after consecutive failures.
 
-An instance is ejected if its peers' failure rate would produce such a streak with less than this
-probability. The value is small because the test is repeated after every failure.
+The pool computes the probability of the failure streak from the failure rate of the other
+instances. If the probability is below this value, the instance is ejected. The test runs after
+every failure, so the value must be small to avoid false positives.
 """
 _FAILING: Final = 0.2
-"""The failure rate that an outlier must exceed, so that occasional errors are tolerated."""
+"""The minimum failure rate at which an instance can be ejected for failing too often.
+
+The threshold prevents occasional errors from causing an ejection.
+"""
 _TIMES_WORSE: Final = 5
-"""How many times worse than the median an outlier must be, which is well beyond normal variation.
+"""The factor by which an outlier's failure rate or latency must exceed the median.
+
+A factor of five is well beyond the normal variation between instances.
 """
 _SLOWER_NS: Final = 50_000_000
-"""The minimum extra latency of an outlier, so that jitter in a very fast service is ignored."""
+"""The minimum amount by which an outlier's latency must exceed the median.
+
+The minimum prevents jitter in a very fast service from causing ejections.
+"""
 RESPONSES_JUDGED: Final = 8
-"""The number of responses per latency sample, which is enough to smooth out one slow response."""
+"""The number of responses that are averaged into one latency sample.
+
+Averaging keeps a single slow response from making the instance appear slow.
+"""
 
 
 def note_response(endpoint: Endpoint, elapsed_ns: int) -> bool:
@@ -50,7 +65,7 @@ def note_response(endpoint: Endpoint, elapsed_ns: int) -> bool:
     endpoint.failures, endpoint.last_ns = 0, elapsed_ns
     endpoint.failure_rate *= 1 - _STEP
     endpoint.responses += 1
-    endpoint.log_sum += log(elapsed_ns + 1)  # A geometric mean dampens single slow responses.
+    endpoint.log_sum += log(elapsed_ns + 1)  # The geometric mean reduces the effect of spikes.
     if endpoint.responses < RESPONSES_JUDGED:
         return False
     endpoint.typical_ns = exp(endpoint.log_sum / RESPONSES_JUDGED)
@@ -69,8 +84,9 @@ def why_failing(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
     if not others or median_low(each.failures for each in others):
         return ""
     usual = median_low(each.failure_rate for each in others)
-    # One glitch can fail several concurrent calls, so require five failures by default. Two are
-    # enough if the calls did not overlap (``is_out``) or the instance was ejected before.
+    # One glitch can make several concurrent calls fail, so require five failures by default.
+    # Require only two if the failed calls did not overlap (``is_out``) or if the instance has been
+    # ejected before.
     enough = 2 if endpoint.is_out or endpoint.ejected_ns else 5
     if endpoint.failures >= enough and usual**endpoint.failures < _UNLIKELY:
         return f"it failed {endpoint.failures} calls in a row"
@@ -83,10 +99,11 @@ def why_failing(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
 
 
 def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
-    """Return the reason to eject an instance for slowness, or "" if there is none.
+    """Return the reason to eject an instance for slowness, or "" if it should not be ejected.
 
-    The instance must be slow in two consecutive samples. If the whole pool has slowed down, this
-    gives the other instances time to record slow responses too.
+    The instance must be slow in two consecutive samples. If the whole service has slowed down, the
+    other instances will also have recorded slow responses by the second sample, so no instance is
+    ejected.
     """
     own_ns, was_slow = endpoint.typical_ns, endpoint.is_slow
     endpoint.is_slow = False
@@ -119,7 +136,7 @@ def eject(endpoint: Endpoint, why: str, now_ns: int, jitter: float) -> None:
 
 
 def pardon(endpoints: Sequence[Endpoint], now_ns: int) -> None:
-    """Cancel all ejections, because the remaining instances are failing too."""
+    """Cancel all ejections. This is called when the non-ejected instances are failing too."""
     for endpoint in endpoints:
         if endpoint.returns_ns > now_ns:
             endpoint.ejected_ns, endpoint.returns_ns, endpoint.joined_ns = 0, 0, None

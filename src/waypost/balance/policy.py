@@ -32,9 +32,9 @@ class Policy(Protocol):
         ...
 
     def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Pick an endpoint for a retry from a non-empty subset.
+        """Pick an endpoint for a retry from a non-empty subset of the endpoints.
 
-        This must not advance the rotation. Otherwise, if every call failed once and was retried,
-        new calls would reach only every second instance.
+        Implementations must not advance their round-robin position here. Otherwise, if every call
+        needed one retry, first attempts would reach only every other instance.
         """
         ...

@@ -36,17 +36,27 @@ DEFAULT_POLICY: PolicyName = "least_response_time"
 """The policy that clients use unless another is specified."""
 
 WEIGHTS_LAST_NS = 30_000_000_000
-"""How long load weights stay valid without an update, so that stale weights do not persist."""
+"""How long load weights stay valid without an update from the registry.
+
+The expiry prevents outdated weights from skewing traffic indefinitely.
+"""
 KNOWN_S = 0.03
-"""The response time below which a call counts as fast, and how long measuring then pauses.
+"""The threshold for a fast call, which is also the sampling interval for fast calls.
 
 After a fast, successful call, further fast calls to the same instance are not recorded for this
-long. They would barely change the estimates, and skipping them reduces the overhead per call.
+long. Such calls would barely change the latency estimates, and skipping them reduces the overhead
+per call.
 """
 SCANNED_MAX = 64
-"""The largest pool that a retry scans in full. Larger pools are sampled to keep retries cheap."""
+"""The maximum pool size at which all instances are considered for a retry.
+
+In larger pools, only a random sample is considered, which keeps retries cheap.
+"""
 SAMPLE_SIZE = 16
-"""The sample size for retries and outlier detection in large pools, which bounds their cost."""
+"""The number of instances that are sampled for retries and outlier detection in large pools.
+
+Sampling keeps the cost of these operations independent of the pool size.
+"""
 
 
 class Pool:
@@ -294,7 +304,7 @@ class Pool:
             )
 
         compared = self._policy.compared if isinstance(self._policy, LeastResponseTime) else ()
-        if chosen not in compared:  # Another thread has picked in the meantime.
+        if chosen not in compared:  # Another thread's pick has overwritten the comparison.
             compared = ()
         sampled, known = (
             map(candidate, dict.fromkeys(compared)),
@@ -313,7 +323,7 @@ class Pool:
         return self.endpoints[:: len(self.endpoints) // SAMPLE_SIZE + 1]
 
     def _some(self) -> Sequence[Endpoint]:
-        """Return the candidates for a retry, which are a random sample in a large pool."""
+        """Return the candidate endpoints for a retry. In a large pool, return a random sample."""
         endpoints = self._preferred
         n = len(endpoints)
         if n <= SCANNED_MAX:
@@ -351,7 +361,7 @@ def _should_serve(record: Record) -> bool:
 
 
 def _unfit(record: Record) -> str:
-    """Return the reason why a record cannot be picked."""
+    """Return the reason why an instance cannot receive calls."""
     what = "suspect" if record.suspect else record.health
     return ": ".join(
         filter(None, ("weight 0" if record.instance.weight == 0 else what, record.why))

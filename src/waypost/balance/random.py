@@ -15,7 +15,7 @@ from waypost.balance.shares import lottery
 
 
 class Random:
-    """Picks uniformly and independently."""
+    """A policy that picks an instance at random for each call."""
 
     __slots__ = ("_endpoints", "_random")
 

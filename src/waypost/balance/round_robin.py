@@ -15,7 +15,7 @@ from waypost.balance.weighted import rotation, slots_of
 
 
 class RoundRobin:
-    """Picks each instance in turn."""
+    """A policy that picks each instance in turn."""
 
     __slots__ = ("_last", "_next", "_random")
 

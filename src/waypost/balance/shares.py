@@ -12,9 +12,15 @@ from typing import Final
 from waypost.balance.endpoint import Endpoint
 
 SLOW_START_NS: Final = 10_000_000_000
-"""How long a new instance takes to reach its full share, which lets its caches warm up."""
+"""How long it takes to ramp up a new instance to its full share of traffic.
+
+The gradual increase gives the instance time to warm up its caches.
+"""
 _SLOW_START_STEPS: Final = 10
-"""The number of steps in a slow start. There are few, because each step rebuilds the policy."""
+"""The number of steps in which a new instance's traffic share is increased.
+
+Each step rebuilds the policy's lookup table, so the number is kept small.
+"""
 _OVERPROVISIONING: Final = 1.4
 """The overprovisioning factor for zone preference, which is Envoy's default.
 

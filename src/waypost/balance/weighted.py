@@ -36,7 +36,9 @@ SLOTS_MIN = 256
 With this many slots, each instance's rounding error is below 0.4% of the total traffic.
 """
 SLOTS_MAX = 16_384
-"""The maximum length of a schedule in most pools. Each slot takes about a microsecond to compute.
+"""The maximum length of a schedule. Very large pools may use up to two slots per instance.
+
+Each slot takes about a microsecond to compute, so the limit keeps rebuilding the schedule fast.
 """
 SLOTS_OF_LIGHTEST = 8
 """The desired number of slots for the instance with the lowest weight.
@@ -46,7 +48,7 @@ This limits the rounding error of that instance to one eighth of its share.
 
 
 class Weighted:
-    """Picks by weight, following a precomputed schedule."""
+    """A policy that picks instances in proportion to their weights."""
 
     __slots__ = ("_next", "_random", "_shares")
 
@@ -76,7 +78,10 @@ class Weighted:
 
 
 def rotation(endpoints: Sequence[Endpoint], slots: list[int], at: float) -> Callable[[], Endpoint]:
-    """Return a function that cycles through a schedule, starting at the fraction ``at``."""
+    """Return a function that cycles through the endpoints according to their slot counts.
+
+    ``at`` is the starting position, as a fraction of the schedule's length.
+    """
     schedule = [endpoints[i] for i in lay_out(slots)]
     start = int(at * len(schedule))
     return cycle(schedule[start:] + schedule[:start]).__next__
@@ -123,15 +128,18 @@ def lay_out(shares: Sequence[int]) -> list[int]:
 
 
 def _whole(weights: Sequence[float | None]) -> list[int]:
-    """Scale the weights to the smallest proportional integers. None counts as the mean weight."""
+    """Convert the weights to the smallest integers that have the same ratios.
+
+    A weight of None is replaced by the mean of the other weights.
+    """
 
     ratios = [None if weight is None else weight.as_integer_ratio() for weight in weights]
     known = [ratio for ratio in ratios if ratio is not None]
     if not known:
         return [1] * len(weights)
     denominator = lcm(*(below for _, below in known))
-    # This is the mean multiplied by len(known), which avoids a division. The known weights are
-    # scaled by the same factor below.
+    # Compute the sum instead of the mean, which avoids a division. To compensate, the known weights
+    # are multiplied by len(known) below.
     mean = sum(above * (denominator // below) for above, below in known)
     whole = [
         mean if ratio is None else ratio[0] * (denominator // ratio[1]) * len(known)

@@ -59,8 +59,8 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
                 or request.method not in IDEMPOTENT_METHODS
             ):
                 raise
-            # Raise a different exception type. aiohttp retries idempotent requests after the
-            # original errors, which would repeat all of the attempts.
+            # Raise a different exception type. If the original exception propagated, aiohttp would
+            # retry the idempotent request itself and repeat all of the attempts.
             raise aiohttp.ClientConnectionError(
                 f"The connection to {host} failed: {error}"
             ) from error
@@ -128,7 +128,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             return "connect"
         if isinstance(error, TimeoutError):
             if not isinstance(error, aiohttp.ServerTimeoutError):
-                self.ends_s = 0  # The session's total timeout has expired.
+                self.ends_s = 0  # The session's total timeout has expired, so don't retry.
             return "timeout"
         return "reset" if isinstance(error, aiohttp.ClientError | OSError) else "client_error"
 
@@ -142,7 +142,10 @@ def _at(scheme: str, host: str, port: int, target: str) -> URL:
 
 
 async def _read_ahead(response: ClientResponse) -> None:
-    """Wait for a body that fits the read buffer, so that a truncated response can be retried."""
+    """Wait for the complete response body, if the body fits in the read buffer.
+
+    This detects a truncated response while the request can still be retried.
+    """
     body, length = response.content, response.content_length
     room, _ = body.get_read_buffer_limits()
     if length is None or length > room or "Content-Encoding" in response.headers:
@@ -151,8 +154,8 @@ async def _read_ahead(response: ClientResponse) -> None:
         if (error := body.exception()) is not None:
             raise error
         with response._timer:  # pyright: ignore[reportPrivateUsage]
-            # Unlike read(), wait_eof() does not apply the total timeout, so it needs the timer
-            # above.
+            # Unlike read(), wait_eof() ignores the session's total timeout, so run it under the
+            # response's timer.
             await body.wait_eof()
     except BaseException:
         response.close()

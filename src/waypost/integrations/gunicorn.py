@@ -56,8 +56,8 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
-        # Under gevent, the registration thread is a greenlet, which survives a fork. Every worker
-        # would then inherit it and register the server again.
+        # Under gevent, the registration thread is a greenlet, and greenlets survive a fork. Every
+        # worker would inherit the greenlet and register the server again, so reject this setup.
         if has_green_threads():
             raise Invalid(
                 "The when_ready hook cannot run in a gunicorn master that gevent has patched. "
@@ -84,12 +84,13 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             has_worker[0] = 1
 
         def load(load_app: Callable[[], Any] = server.app.wsgi) -> Any:
-            """Load the application, and wrap it to measure its load.
+            """Load the application, and wrap it in middleware that measures request load.
 
             All gunicorn worker types call this function, including after a configuration reload.
             """
             app = load_app()
-            # With preload_app, this also runs in the master, which serves no requests.
+            # With preload_app, this function also runs in the master process. The master serves no
+            # requests, so there is no load to measure.
             if server.pid == os.getpid():
                 return app
             is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)

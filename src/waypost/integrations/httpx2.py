@@ -28,8 +28,8 @@ class Transport(SyncHttpxTransport, httpx2.BaseTransport, library=httpx2):
             registry in ``$WAYPOST``.
         **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
             ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``, ``local_address``,
-            ``retries`` and ``socket_options``. Pass them here, because a client with a custom
-            transport ignores its own. See ``TransportOptions``.
+            ``retries`` and ``socket_options``. Pass these options to the transport, because the
+            client ignores them when it uses a custom transport. See ``TransportOptions``.
     """
 
 
@@ -44,6 +44,6 @@ class AsyncTransport(AsyncHttpxTransport, httpx2.AsyncBaseTransport, library=htt
             registry in ``$WAYPOST``.
         **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
             ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``, ``local_address``,
-            ``retries`` and ``socket_options``. Pass them here, because a client with a custom
-            transport ignores its own. See ``TransportOptions``.
+            ``retries`` and ``socket_options``. Pass these options to the transport, because the
+            client ignores them when it uses a custom transport. See ``TransportOptions``.
     """

@@ -44,9 +44,9 @@ from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
 __all__ = ["AsyncTransport", "TransportOptions", "server"]
 
 HINTS_LAST_S: Final = 30.0
-"""How long a server's tool hints are cached.
+"""How long to cache an MCP server's tool hints, which mark tools as read-only or idempotent.
 
-Hints only change when the server is redeployed, so they rarely need to be fetched again.
+The hints change only when the server is redeployed, so they rarely need to be fetched again.
 """
 
 
@@ -89,13 +89,16 @@ class _McpServer:
     def __init__(self) -> None:
         self.sessions: dict[str, Endpoint] = {}
         self.wants_address = False
-        """Whether the ``Host`` header must contain the instance's address instead of the service
+        """Whether to send the instance's address in the ``Host`` header instead of the service
         name.
 
-        By default, servers that are built with the MCP SDK reject unknown host names.
+        This is necessary for servers built with the MCP SDK, which reject unknown host names by
+        default.
         """
         self.methods: dict[str, str] = {}
-        """For each tool, the HTTP method whose retry rules apply to it, based on the tool's hints.
+        """A map from each tool name to the HTTP method with the same retry semantics.
+
+        Read-only tools map to GET, idempotent tools to PUT, and all other tools to POST.
         """
         self.hints_end_s = 0.0
         self.listing = asyncio.Lock()
@@ -118,8 +121,9 @@ class AsyncTransport(Httpx2Transport):
                 the registry in ``$WAYPOST``.
             **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
                 ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``,
-                ``local_address``, ``retries`` and ``socket_options``. Pass them here, because a
-                client with a custom transport ignores its own. See ``TransportOptions``.
+                ``local_address``, ``retries`` and ``socket_options``. Pass these options to the
+                transport, because the client ignores them when it uses a custom transport. See
+                ``TransportOptions``.
         """
         super().__init__(balancer, **options)
         self._servers = defaultdict[tuple[str, str], _McpServer](_McpServer)
@@ -151,9 +155,10 @@ class AsyncTransport(Httpx2Transport):
     async def _learn_hints(
         self, route: Route, call: httpx2.Request, message: JsonRpc, known: _McpServer
     ) -> None:
-        """Fetch the tool hints with the caller's headers, unless they are cached.
+        """Fetch and cache the server's tool hints, unless they are already cached.
 
-        The SDK lists tools only after its first call, which is too late to decide on retries.
+        The hints determine whether a tool call is safe to retry. The MCP SDK fetches the tool list
+        only after its first tool call, so this transport has to fetch the list itself.
         """
 
         async def post(headers: dict[str, str], body: bytes) -> bytes:
@@ -207,17 +212,19 @@ class _McpCall(AsyncHttpxCall):
         return pool, sent
 
     def reads_ahead(self, response: Any) -> bool:
-        """Return True unless the response is an event stream.
+        """Return True if the response body should be read in full before it is returned.
 
-        Other bodies are read in full here, because a truncated body would crash the SDK's client.
+        This applies to all responses except event streams, because a truncated body would crash the
+        MCP SDK's client.
         """
         return not response.headers.get("content-type", "").startswith("text/event-stream")
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         had_address = self._known.wants_address
         response = await super().send(endpoint, limit_s)
-        # The server rejected the Host header without processing the request (RFC 9110, section
-        # 15.5.20), so it is safe to resend the request with the other form of the header.
+        # Status 421 means that the server rejected the Host header without processing the request
+        # (RFC 9110, section 15.5.20). Switch the header between the service name and the instance's
+        # address, and resend the request.
         if response.status_code == 421:
             self._known.wants_address = not had_address
             await response.aclose()
@@ -234,7 +241,8 @@ class _McpCall(AsyncHttpxCall):
 class _Events(httpx2.AsyncByteStream):
     """An event stream that is buffered until its first message arrives.
 
-    If the stream fails before then, the caller has seen nothing and the request can be retried.
+    If the stream fails before the first message, no data has reached the caller yet, so the request
+    can be retried.
     """
 
     def __init__(self, stream: httpx2.AsyncByteStream) -> None:

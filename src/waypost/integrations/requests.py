@@ -117,7 +117,8 @@ class Adapter(HTTPAdapter):
         finally:
             if not has_own_host:  # Don't let a redirect carry this header to another host.
                 del request.headers["Host"]
-        # Digest authentication uses this attribute to resend the request.
+        # Digest authentication resends requests through ``response.connection``. Point the
+        # attribute at this adapter so that those requests are load balanced too.
         response.connection = self
         return response
 

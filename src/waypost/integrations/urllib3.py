@@ -86,14 +86,15 @@ class PoolManager(urllib3.PoolManager):
         Raises:
             TypeError: An option is unknown.
         """
-        # urllib3 itself would reject an unknown option only at the first request.
+        # Validate the options now. urllib3 would not report an unknown option until the first
+        # request.
         check_options(
             options, ["num_pools", *(key.removeprefix("key_") for key in PoolKey._fields)]
         )
         super().__init__(**options)
         self._router = router_of(balancer)
         self._instance_pools = InstancePools(lambda _: dict[object, HTTPConnectionPool]())
-        """For each instance, its connection pools by URL scheme."""
+        """The connection pools of each instance, keyed by URL scheme."""
         self._options = options
 
     def connection_from_host(

@@ -54,8 +54,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     stop_signal.hold_hypercorn()
     if threading.current_thread() is threading.main_thread() and hasattr(signal, "SIGURG"):
         # The server installs its SIGTERM handler after this function returns, and only the main
-        # thread can replace that handler. The background thread therefore sends SIGURG to make the
-        # main thread do so. SIGURG is safe to use because it is ignored by default.
+        # thread can replace a signal handler. The background thread therefore sends SIGURG to the
+        # main thread, whose SIGURG handler wraps the server's SIGTERM handler. SIGURG is safe to
+        # use because it is ignored by default.
         signal.signal(signal.SIGURG, lambda _, __: stop_signal.hold())
         registration.on_look = lambda: (
             None if stop_signal.is_held else signal_main_thread(signal.SIGURG)

@@ -24,16 +24,16 @@ from waypost.model import HealthFilter, Instance, Query, Record
 from waypost.testing._partition import Cut
 
 WAIT_S: Final = 5.0
-"""The default timeout of ``wait_for``, which leaves time for a provider process to start."""
+"""The default timeout of ``wait_for``. It is long enough for a provider process to start."""
 RESPONSE_TIMEOUT_S: Final = 0.5
 """How long a client may take to respond, in real time, before it is considered hung.
 
 Local clients respond within milliseconds, so this leaves a wide margin for a busy machine.
 """
 _TURNS: Final = 50
-"""The number of event loop iterations to poll for a response before sleeping between polls.
+"""The number of event loop iterations to busy-poll for a client's response.
 
-Most clients respond within this many iterations.
+Most clients respond within this many iterations. After that, the controller sleeps between polls.
 """
 
 
@@ -86,10 +86,13 @@ class RegistryController:
         self._cuts: dict[NativeConnection, tuple[Cut, list[Record]]] = {}
         self._pings = 0
         self._hung: set[NativeConnection] = set()
-        """The connections that missed a ping, which the current operation no longer waits for."""
+        """The connections that did not respond to a ping.
+
+        The current operation does not wait for these connections again.
+        """
 
     async def take_over(self) -> None:
-        """Stop the node's periodic ticks, so that only ``advance`` drives its timers."""
+        """Stop the node's background ticker, so that timers fire only during ``advance``."""
         self._node.ticker.stop()
 
     # Advancing the clock

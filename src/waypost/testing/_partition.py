@@ -41,7 +41,8 @@ class Cut:
 class _Acknowledger(asyncio.Protocol):
     """A stub server that acknowledges writes without applying them.
 
-    Its responses carry the registry's current revision, because clients ignore older revisions.
+    The stub includes the registry's current revision in its responses, because clients ignore
+    responses with an older revision.
     """
 
     def __init__(self, transport: asyncio.Transport, revision: Callable[[], int]) -> None:
@@ -55,7 +56,8 @@ class _Acknowledger(asyncio.Protocol):
         try:
             for frame in self._reader.feed(data):
                 self._respond(*frame)
-        # The connection was partitioned in the middle of a frame, so the rest cannot be parsed.
+        # A parse error means that the partition began in the middle of a frame. Ignore all further
+        # data on this connection.
         except (ProtocolViolation, msgspec.MsgspecError):
             self._reader = None
 

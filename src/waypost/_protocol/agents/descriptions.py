@@ -31,27 +31,36 @@ PROTOCOLS: Final[tuple[AgentProtocol, ...]] = ("mcp", "a2a")
 FIRST_KEYS: Final = frozenset(("mcp", "mcp-0", "a2a-0"))
 """The metadata keys that mark an instance as an MCP server or an A2A agent."""
 HTTP_BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
-"""The A2A protocol bindings that are checked and listed."""
+"""The A2A transport protocols that Waypost supports in health checks and agent listings."""
 _BASE_URL: Final = re.compile(
     r"https?://(\w[\w.-]*|\[[\da-fA-F:.]+\])(:(?P<port>[1-9]\d{0,4}))?(/[\w.~%/:@!$&'()*+,;=-]*)?",
     re.ASCII,
 )
 _CHUNK_CHARS: Final = 512
-"""The chunk size, which is the maximum length of a metadata value."""
+"""The maximum length of one chunk of a description.
+
+Each chunk is stored in one metadata value, and metadata values are limited to this length.
+"""
 DESCRIPTION_CHARS_MAX: Final = 48 * _CHUNK_CHARS
 """The maximum length of a description.
 
 An instance may have 64 metadata pairs, so a limit of 48 chunks leaves 16 pairs for other uses.
 """
 _DEPTH_MAX: Final = 32
-"""The maximum JSON nesting depth. It keeps encoders and decoders far from the recursion limit."""
+"""The maximum nesting depth of a description.
+
+Deeply nested JSON could make an encoder or decoder exceed Python's recursion limit.
+"""
 _CHUNK_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
 _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.-]*", re.ASCII)
 VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
 
 
 class _Remote(msgspec.Struct, frozen=True, rename="camel"):
-    """An endpoint, which MCP calls a remote and A2A calls an interface."""
+    """A network endpoint in a description.
+
+    The MCP term is "remote", and the A2A term is "interface".
+    """
 
     url: str
     type: str = ""
@@ -191,7 +200,7 @@ def public_base_url_of(instance: Instance) -> str:
     return url.rstrip("/")
 
 
-@lru_cache(256)  # Cached, because replicas usually share a description.
+@lru_cache(256)  # Cache the result, because replicas usually have the same description.
 def read_description(protocol: AgentProtocol, text: str) -> Described:
     """Parse and validate a description.
 
@@ -257,7 +266,7 @@ def with_protocol_checks(
     """
     if checks == () or FIRST_KEYS.isdisjoint(instance.meta):
         return checks
-    public_base_url_of(instance)  # Called only to validate the URL.
+    public_base_url_of(instance)  # This call raises an error if the URL is invalid.
     # Skip TLS verification, because the certificate is issued for the service name while the check
     # connects to an address. The check sends no secrets.
     tls = instance.meta.get("scheme") == "https"
@@ -282,9 +291,10 @@ def _mcp_check(instance: Instance) -> Check | None:
 
 
 def _a2a_check(instance: Instance) -> Check | None:
-    """Build a health check that asks an A2A agent for a task that does not exist.
+    """Build the health check for an A2A agent, or return None if the instance is not an agent.
 
-    The request tests the agent's task store without starting any work.
+    The check requests a nonexistent task. This exercises the agent's task store without starting
+    any work.
     """
     if not (text := text_of(instance, "a2a")):
         return None

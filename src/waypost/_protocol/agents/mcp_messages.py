@@ -21,7 +21,10 @@ EVENT: Final = re.compile(rb"^data: ?(\{.*)\n", re.MULTILINE)
 """Matches a JSON-RPC message in a server-sent event stream."""
 _VERSION: Final = "2026-07-28"
 _PAGES_MAX: Final = 20
-"""The maximum number of tool list pages to fetch, in case a server returns cursors forever."""
+"""The maximum number of pages to fetch from a server's tool list.
+
+The limit prevents an endless loop if a faulty server always returns a next-page cursor.
+"""
 
 
 def call(method: str, params: Mapping[str, object]) -> str:

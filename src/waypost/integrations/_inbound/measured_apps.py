@@ -1,4 +1,8 @@
-"""ASGI and WSGI wrappers that measure requests and respond to ``own_address`` probes."""
+"""ASGI and WSGI middleware that measures request load.
+
+The middleware also responds to the probe requests that ``own_address`` sends to find the server's
+port.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
@@ -58,7 +62,11 @@ class MeasuredAsgi(_MeasuredApp):
     def __init__(
         self, app: Any, meter: LoadMeter, started: Callable[[], None], stopping: Step | None = None
     ) -> None:
-        """Wrap an application. ``started`` runs after startup, and ``stopping`` before shutdown."""
+        """Wrap an ASGI application.
+
+        The ``started`` callback runs after the application has started up. The ``stopping``
+        callback runs before the application shuts down.
+        """
         super().__init__(app, meter)
         self._started, self._stopping = started, stopping
         self._lacks_startup = True
@@ -100,7 +108,11 @@ class MeasuredAsgi(_MeasuredApp):
                 self._meter.end(False)
 
     async def _lifespan(self, scope: Any, receive: Any, send: Any) -> None:
-        """Forward lifespan events, or handle them if the application (such as Django) does not."""
+        """Forward lifespan events to the application.
+
+        If the application does not support lifespan events (Django, for example), acknowledge the
+        events on its behalf.
+        """
         seen: list[str] = []
 
         async def receive_noted() -> Any:

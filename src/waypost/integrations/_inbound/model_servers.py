@@ -14,7 +14,10 @@ from waypost.model import Instance, LoadReport
 log = logging.getLogger("waypost.integrations")
 
 SCRAPE_S: Final = 0.25
-"""The scrape interval. It is short enough to track queue lengths without burdening the server."""
+"""The interval between metrics scrapes.
+
+Queue lengths change quickly, so the interval is as short as it can be without burdening the server.
+"""
 _OPEN: Final = re.compile(
     r"^(?:vllm[:_]num_requests_(?:waiting|running)|sglang[:_]num_(?:queue|running)_reqs)"
     r"(?:\{.*\})? (\d+(?:\.\d+)?(?:e[+-]?\d+)?)",
@@ -29,7 +32,10 @@ def open_requests(metrics: str) -> float | None:
 
 
 async def report_model_load(registry: Registry, instance: Instance, url: str) -> None:
-    """Scrape ``url`` and report the load until canceled. A path is relative to the instance."""
+    """Scrape the metrics at ``url`` and report the load to the registry until canceled.
+
+    If ``url`` is only a path, the instance's host and port are used.
+    """
     if url.startswith("/"):
         url = f"http://{join_host_port(instance.host, instance.port)}{url}"
     latest: LoadReport | None = None

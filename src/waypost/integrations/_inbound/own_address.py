@@ -22,7 +22,10 @@ _PROBE: Final = (
     f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
 )
 _PROBE_S: Final = 1.0
-"""The timeout of one probe. Probes are local and are repeated, so it can be short."""
+"""The timeout for one probe request.
+
+Probes go to the local machine and are retried, so a short timeout is enough.
+"""
 _DESCRIPTORS: Final = Path("/dev/fd")
 """The directory that lists this process's file descriptors. Windows has no equivalent."""
 
@@ -36,7 +39,7 @@ class Listening(NamedTuple):
 
     @staticmethod
     def at(name: Any, is_tls: bool = False) -> "Listening":
-        """Convert a socket address as returned by ``getsockname``."""
+        """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
         if isinstance(name, str | bytes):
             return Listening("", 0)
         return Listening("" if name[0] in EVERYWHERE else name[0], name[1], is_tls)
@@ -44,26 +47,29 @@ class Listening(NamedTuple):
 
 class AddressSearch:
     def __init__(self, port: int | None) -> None:
-        """Prepare a search.
+        """Prepare a search for the application's listening socket.
 
-        If ``port`` is given, a socket that listens on that port is accepted without an HTTP probe.
+        If ``port`` is given, the search uses the socket on that port without sending an HTTP probe.
         """
         self._port = port
         self._foreign_addresses: set[object] = set()
 
     def __call__(self) -> Listening | None:
-        """Return the application's address, or None if it is not serving yet. This call blocks."""
+        """Return the application's address, or None if the application is not serving yet.
+
+        This call blocks while it probes the listening sockets.
+        """
         if not _DESCRIPTORS.is_dir():
             return Listening("", self._port) if self._port and _accepts(self._port) else None
-        # Sort the addresses so that all workers choose the same one.
+        # Sort the addresses so that all workers choose the same address.
         names = sorted(_listening_sockets().values(), key=str)
         for found in map(Listening.at, names):
             if self._port is not None and found.port in (self._port, 0):
                 return found
         for name in names:
             if Listening.at(name).port and name not in self._foreign_addresses:
-                # The server is listening but not accepting connections yet, so the next search
-                # tries again.
+                # A timeout means that the server is listening but not accepting connections yet.
+                # Ignore the timeout, so that the next search probes this address again.
                 with suppress(TimeoutError):
                     for is_tls in (False, True):
                         if _is_ours(name, is_tls):
@@ -75,8 +81,8 @@ class AddressSearch:
 def has_unaccepted_connections() -> bool:
     """Return True if a listening socket of this process has connections in its backlog.
 
-    Stopping the server would reset those connections, and their clients would have no way to know
-    that it is safe to retry.
+    Stopping the server now would reset those connections. The affected clients could not safely
+    retry, because they cannot determine whether their requests were processed.
     """
     if not _DESCRIPTORS.is_dir():
         return False

@@ -1,8 +1,8 @@
-"""Registers a server once it responds, and drains it before it shuts down.
+"""Registers a server once it is ready, and drains its instance before the server shuts down.
 
-A stopping worker cannot know whether the whole server is stopping or only that worker is being
-replaced, so it waits briefly. If other workers are still serving, it hands the instance over to
-them. Otherwise, it drains the instance.
+A stopping worker cannot know whether the whole server is shutting down or only that worker is being
+replaced. The worker therefore waits briefly. If other workers are still serving after the wait, one
+of them takes over the registration. Otherwise, the stopping worker drains the instance.
 
 Registration problems never prevent the server from starting, and delay its shutdown only briefly.
 """
@@ -60,14 +60,20 @@ RESPONSE_TIMEOUT_S: Final = 1.5
 The timeout is short so that an unreachable registry barely delays shutdown.
 """
 DRAIN_S: Final = 5.0
-"""The default time limit for consumers to confirm a drain.
+"""The default time to wait for consumers to acknowledge a drain.
 
-Responsive consumers confirm within milliseconds, so the limit only matters if a consumer hangs.
+Consumers normally acknowledge within milliseconds, so the limit only matters if a consumer hangs.
 """
 LINGER_S: Final = 0.5
-"""The default time to keep serving after a drain, so that requests already sent can arrive."""
+"""The default time for which the server keeps serving after a drain.
+
+The delay lets the server handle requests that were already in transit.
+"""
 SEARCH_S: Final = 30.0
-"""How long to search for the port before logging a warning. It allows for a slow startup."""
+"""How long to search for the server's port before logging a warning.
+
+The delay avoids false warnings for applications that start slowly.
+"""
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 registered_by_master: Final[set[str]] = set()
 """The services that the gunicorn master registers. The ASGI and WSGI hooks skip these services."""
@@ -149,14 +155,20 @@ class ServerRegistration:
             self._thread.join(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
 
     def report_only(self) -> None:
-        """Report this process's load for an instance that another process registers."""
+        """Start reporting this process's load without registering an instance.
+
+        This is used by workers whose instance is registered by another process.
+        """
         self._instance_id = self.details["id"]
         if (options := self._options()) is not None:
             registry = Registry(open_core(options))
             client_loop_of(registry).submit(registry.report_load(self._measure))
 
     def _options(self) -> ConnectOptions | None:
-        """Return the connection options, or None if the address is static or invalid."""
+        """Return the options for connecting to the registry.
+
+        Return None if the registry address is invalid, or if it is a ``static:`` list of instances.
+        """
         try:
             options = connect_options(self._address)
         except Invalid as error:
@@ -225,9 +237,11 @@ class ServerRegistration:
         return details
 
     def _leave(self, registry: Registry, found: Listening, workers: SoleWorker) -> bool:
-        """Drain the instance if all workers are stopping, or else leave it to the other workers.
+        """Handle the shutdown of this worker.
 
-        Return True if the instance must stay registered so that another worker can take it over.
+        If all workers are stopping, drain the instance. Otherwise, hand the registration over to
+        the remaining workers. Return True if the instance must stay registered so that another
+        worker can take it over.
         """
         is_last = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * self._drains)
         if not is_last:

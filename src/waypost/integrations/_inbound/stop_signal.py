@@ -54,9 +54,9 @@ class StopSignal:
                 signal.raise_signal(number)
 
         if "sighandler" in name or "noop" in name:
-            # The server registered its SIGTERM handler with the event loop, which offers no way to
-            # call that handler. After the drain, send SIGINT instead, which these servers handle in
-            # the same way.
+            # The server registered its SIGTERM handler with the event loop, so the handler cannot
+            # be called directly. Send SIGINT after the drain instead. These servers treat SIGINT
+            # and SIGTERM alike.
             with suppress(RuntimeError):  # The loop may not be running yet.
                 asyncio.get_running_loop().add_signal_handler(
                     signal.SIGTERM, self._begin, signal.SIGINT
@@ -69,7 +69,8 @@ class StopSignal:
     def hold_hypercorn(self) -> None:
         """Patch hypercorn so that its workers do not shut down until the instance is drained.
 
-        The patch takes effect because workers look up the function after importing the application.
+        Hypercorn workers look up the patched function only after they have imported the
+        application, so it is not too late to patch it here.
         """
         module: Any = sys.modules.get("hypercorn.asyncio.run")
         if not hasattr(module, "check_multiprocess_shutdown_event"):
@@ -109,5 +110,5 @@ def signal_main_thread(number: int) -> None:
     """
     if hasattr(signal, "pthread_kill"):
         signal.pthread_kill(threading.main_thread().ident or 0, number)
-    elif number:  # On Windows, 0 is not a valid signal.
+    elif number:  # Skip signal 0, which is invalid on Windows.
         signal.raise_signal(number)

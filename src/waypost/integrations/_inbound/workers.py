@@ -24,7 +24,10 @@ log = logging.getLogger("waypost.integrations")
 _SERVING, _REGISTRAR = 0, 1
 """The file offsets of the two bytes that are used for byte-range locks."""
 _NOTE_BYTES: Final = 256
-"""The fixed size of the record in the file, which fits the longest id and two integers."""
+"""The fixed size of the instance record in the lock file.
+
+The size is enough for the longest instance id, an incarnation number and a process id.
+"""
 
 
 class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
@@ -63,7 +66,7 @@ class SupervisedWorker(SoleWorker):
     """One of several worker processes that a server starts and replaces."""
 
     def __init__(self, path: Path) -> None:
-        import fcntl  # Imported here because Windows lacks fcntl.
+        import fcntl  # Import fcntl lazily, because it does not exist on Windows.
 
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -117,11 +120,14 @@ class SupervisedWorker(SoleWorker):
 
 
 def join_workers(service: str, port: int) -> SoleWorker:
-    """Join the other worker processes of this server that serve ``service`` on ``port``."""
+    """Return an object that coordinates this process with the server's other workers.
+
+    Workers share one instance if they have the same parent process, service and port.
+    """
     parent = multiprocessing.parent_process()
     if parent is None and "gunicorn.arbiter" not in sys.modules:
         return SoleWorker()
-    if find_spec("fcntl") is None:  # Windows has no shared locks, so each worker registers itself.
+    if find_spec("fcntl") is None:  # Windows lacks fcntl, so workers register separately.
         return SoleWorker()
     server = (
         os.uname().nodename,
@@ -132,7 +138,7 @@ def join_workers(service: str, port: int) -> SoleWorker:
     )
     name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
     try:
-        # /dev/shm is writable even in containers with a read-only root file system.
+        # Prefer /dev/shm, which is writable even if a container's root file system is read-only.
         memory = "/dev/shm"
         return SupervisedWorker(
             Path(memory if os.access(memory, os.W_OK) else tempfile.gettempdir(), name)

@@ -39,9 +39,9 @@ from waypost.integrations._outbound.route import Route
 
 FAILING_STATUSES: Final = frozenset((500, 502, 503, 504))
 CONNECT_S: Final = 2.0
-"""The connect timeout that applies while there are other instances to try.
+"""The connect timeout to use when other instances are available for a retry.
 
-It is long enough for TCP to retransmit one lost SYN packet.
+The timeout is long enough for TCP to retransmit one lost SYN packet.
 """
 WRITE_PATIENCE: Final = 10
 """The factor by which the hedge delay is multiplied for writes.
@@ -52,10 +52,15 @@ a newer write.
 UNSENT_MAX: Final = 10
 """The maximum number of failed connection attempts per call.
 
-These attempts put no load on an instance, so the limit is higher than ``max_attempts``.
+A failed connection attempt puts no load on the service, so this limit is higher than the default
+``max_attempts``.
 """
 _SHORTEST_S: Final = 0.001
-"""The minimum attempt timeout. Libraries reject a timeout of 0 or treat it as non-blocking."""
+"""The minimum timeout for an attempt.
+
+The timeout must be positive, because client libraries either reject 0 or treat it as non-blocking
+mode.
+"""
 
 FailureKind = Literal["connect", "reset", "timeout", "server_error", "response", "client_error"]
 """The cause of an exception, which decides whether the call is retried.
@@ -74,7 +79,10 @@ class BalancedCall(ABC, Generic[_R]):
     """The retry and hedging logic of one call, whose response has the type ``_R``."""
 
     status_field = ""
-    """The response attribute that holds the HTTP status, or "" if every response is a success."""
+    """The name of the response attribute that holds the HTTP status code.
+
+    If the name is empty, every response counts as a success.
+    """
     _unsent = 0
     _has_timed_out = False
     _cut_short: Endpoint | None = None
@@ -117,7 +125,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     @abstractmethod
     def no_instance(self, why: str) -> Exception:
-        """Build the library's connection error, for a service without an available instance."""
+        """Build the client library's exception for a service that has no available instance."""
 
     def name_of(self, error: BaseException) -> str:
         return type(error).__name__
@@ -171,7 +179,10 @@ class BalancedCall(ABC, Generic[_R]):
             self._attempt_reports[started].error = error
 
     def after_response(self, started: StartedCall, response: _R) -> Endpoint | None:
-        """End an attempt that got a response. Return the instance to retry on, or None."""
+        """Record the response of an attempt, and decide whether to retry.
+
+        Return the instance for the next attempt, or None if the response is final.
+        """
         status = self.status_field and getattr(response, self.status_field)
         if status not in FAILING_STATUSES:
             endpoint, now_s = started.endpoint, monotonic()
@@ -187,9 +198,11 @@ class BalancedCall(ABC, Generic[_R]):
     def after_error(
         self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
     ) -> Endpoint | None:
-        """End an attempt that raised. Return the instance to retry on, or None.
+        """Record the exception that an attempt raised, and decide whether to retry.
 
-        ``is_hedge`` means that the attempt's timeout was shortened to the hedge delay.
+        Return the instance for the next attempt, or None if the error is final. ``is_hedge`` is
+        True if the attempt's timeout was shortened in order to try a second instance early
+        (hedging).
         """
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
@@ -252,10 +265,10 @@ class BalancedCall(ABC, Generic[_R]):
         return endpoint
 
     def _was_ejected(self) -> bool:
-        """Return True if the last instance tried is now ejected, suspect or deregistered.
+        """Return True if the most recently tried instance is now ejected, suspect or deregistered.
 
-        Retrying such a call on another instance only moves load instead of adding to it, so the
-        retry does not count against the retry budget.
+        In that case, a retry on another instance does not increase the total load on the service,
+        so the retry does not count against the retry budget.
         """
         endpoint = self.route.service.pool.find(self.tried[-1])
         return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
@@ -275,10 +288,10 @@ class BalancedCall(ABC, Generic[_R]):
 
 
 class SyncCall(BalancedCall[_R]):
-    """A blocking call.
+    """A load-balanced call for blocking client libraries.
 
-    A thread cannot wait for two instances at the same time, so hedging aborts the first attempt
-    before it starts the second.
+    A thread cannot wait for two instances at the same time. To hedge a slow request, this class
+    therefore aborts the first attempt before it starts the second attempt.
     """
 
     may_cut_short = True
@@ -317,7 +330,11 @@ class SyncCall(BalancedCall[_R]):
 
 
 class AsyncCall(BalancedCall[_R]):
-    """An asyncio call. Attempts run in the calling task, and a hedged request in a new task."""
+    """A load-balanced call for asyncio client libraries.
+
+    The original request and its retries run in the calling task. A hedged request runs concurrently
+    in a separate task.
+    """
 
     _hedge: "asyncio.Task[_R] | None" = None
     _has_hedge_won = False
@@ -375,7 +392,8 @@ class AsyncCall(BalancedCall[_R]):
                 self._run_attempts(endpoint, self.limit_s()), context=self._context
             )
             self._hedge.add_done_callback(self._interrupt_waiter)
-        # Try to hedge again shortly, because the retry budget may have refilled by then.
+        # No hedged request was sent. Try again shortly, because the retry budget may have refilled
+        # by then.
         elif len(self.tried) == 1:
             self._timer.due[self._begin_hedge] = monotonic() + 0.25
 
@@ -390,7 +408,7 @@ class AsyncCall(BalancedCall[_R]):
         return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
-        """Return the result of the original or the hedged request, and discard the other."""
+        """Choose between the original and the hedged response, and discard the unused one."""
         waiter, self._waiter = self._waiter, None
         assert waiter is not None
         is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)

@@ -134,7 +134,7 @@ class Balancer:
 
 
 def router_of(balancer: Balancer | None) -> "CallRouter":
-    """Return the router of ``balancer``, or a router with default settings if it is None."""
+    """Return the balancer's router, or a router with default settings if ``balancer`` is None."""
     if not isinstance(balancer, Balancer | None):  # pyright: ignore[reportUnnecessaryIsInstance]
         # Don't show the value, because a connection string may contain a token.
         raise Invalid(
@@ -229,9 +229,10 @@ class CallRouter:
         return names is None or found[1] in names
 
     def _find_at_site(self, host: str) -> Route | None:
-        """Return the route for a host with a site suffix, unless the host resolves in DNS.
+        """Return the route for a host such as ``orders.west``, whose last label is a site name.
 
-        This method blocks.
+        Return None if the site is unknown, or if DNS resolves the host to a real machine. This
+        method blocks.
         """
         client = self._client()
         if client.site_names is None:
@@ -252,7 +253,7 @@ class CallRouter:
         )
 
     def _for_resolver(self, host: str) -> str:
-        """Return the host if it could also be a machine or container name, and "" otherwise."""
+        """Return the host name to look up in DNS, or "" if the host can only be a service name."""
         return host if self._services is None and not host.endswith(SUFFIX) else ""
 
     def _decide(self, host: str, route: Route) -> Route | None:
@@ -269,7 +270,7 @@ def _must_look(route: Route) -> bool:
 class _SharedClients:
     """The registry clients and routes that all HTTP clients in this process share.
 
-    Sharing them means that a short-lived HTTP client does not need its own registry connection.
+    Without sharing, every short-lived HTTP client would open a separate connection to the registry.
     """
 
     def __init__(self) -> None:
@@ -297,7 +298,10 @@ class _SharedClients:
             return self._routes[service]
 
     def close(self) -> None:
-        """Close the shared clients. The next call reads ``$WAYPOST`` again."""
+        """Close the shared registry clients.
+
+        The next request creates a new client from the current value of ``$WAYPOST``.
+        """
         clients = self._clients
         self.forget()
         for client in clients.values():

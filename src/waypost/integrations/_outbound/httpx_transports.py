@@ -34,7 +34,9 @@ from waypost.integrations._outbound.route import Route
 from waypost.model import Instance
 
 READ_AHEAD_BYTES: Final = 1 << 20
-"""The largest response body that is read eagerly. Larger bodies are streamed to limit memory use.
+"""The maximum size of a response body that is read eagerly.
+
+Larger bodies are streamed to limit memory use.
 """
 _OF_TLS: Final = ("verify", "cert", "trust_env")
 _OF_CLIENTS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
@@ -88,7 +90,11 @@ class _InstanceUrl:
 
 
 class _HeldBody:
-    """A streamed response body, which keeps its instance's connection pool open until closed."""
+    """A wrapper around a streamed response body.
+
+    The call counts as in flight until the body is closed. This prevents the instance's connection
+    pool from being closed while the body is being read.
+    """
 
     def __init__(self, stream: Any, started: StartedCall) -> None:
         self._stream = stream
@@ -152,13 +158,14 @@ class _AnyTransport:
                 the registry in ``$WAYPOST``.
             **options: The arguments of the library's ``HTTPTransport``: ``verify``, ``cert``,
                 ``trust_env``, ``http1``, ``http2``, ``limits``, ``proxy``, ``uds``,
-                ``local_address``, ``retries`` and ``socket_options``. Pass them here, because a
-                client with a custom transport ignores its own. See ``TransportOptions``.
+                ``local_address``, ``retries`` and ``socket_options``. Pass these options to the
+                transport, because the client ignores them when it uses a custom transport. See
+                ``TransportOptions``.
         """
         self._router = router_of(balancer)
         module = self._library.module
         tls = {name: value for name, value in options.items() if name in _OF_TLS}
-        # Share one SSL context among all instances, because creating one takes about 80 ms.
+        # Share one SSL context among all instances, because creating a context takes about 80 ms.
         self._options: dict[str, Any] = {
             **options,
             "verify": module.create_ssl_context(**tls),
@@ -176,7 +183,11 @@ class _AnyTransport:
         return getattr(self._library.module, f"{self._prefix}Client")(**options)
 
     def _for_other_host(self, url: Any) -> Any:
-        """Return the transport that a plain client would use, which honors ``NO_PROXY``."""
+        """Return the transport for a host that is not a service.
+
+        The transport is chosen in the same way as in a regular client, so proxy settings such as
+        ``NO_PROXY`` apply.
+        """
         transport = self._plain_client._transport_for_url(url)
         return self._direct if transport is self._plain_client._transport else transport
 
@@ -200,7 +211,11 @@ class _HttpxCall(BalancedCall[Any]):
     def __init__(
         self, transport: TransportState, route: Route, request: Any, like: str = ""
     ) -> None:
-        """Start a call. If ``like`` is set, the retry rules of that HTTP method apply."""
+        """Start a call.
+
+        If ``like`` is an HTTP method, that method is used instead of the request's actual method to
+        decide whether the request is safe to retry.
+        """
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
         is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
@@ -217,7 +232,7 @@ class _HttpxCall(BalancedCall[Any]):
         return error
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
-        """Return the instance's connection pool, and a copy of the request addressed to it."""
+        """Return the instance's connection pool and a copy of the request for that instance."""
         request, name = self.request, self.request.url.host
         given = request.extensions.get("timeout", {})
         timeout = {what: shorter(given.get(what), limit_s) for what in ("read", "write", "pool")}

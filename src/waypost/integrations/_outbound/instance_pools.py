@@ -1,6 +1,7 @@
-"""Per-instance connection pools, kept until the instance is removed and its last call ends.
+"""Connection pools for the individual instances of a service.
 
-Pools are also keyed by host name, because a connection's certificate is verified for one name only.
+A pool is kept until its instance has been removed and the last call to that instance has ended.
+Pools are also keyed by host name, because a connection's certificate is verified for only one name.
 """
 
 import threading
@@ -13,7 +14,10 @@ from waypost.balance import Endpoint
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0
-"""The minimum time between scans for unused pools, so that most calls skip the scan."""
+"""The minimum time between scans for unused connection pools.
+
+Scans run on the request path, so the interval keeps them from slowing down every call.
+"""
 _P = TypeVar("_P")
 
 
@@ -37,7 +41,7 @@ class InstancePools(Generic[_P]):
         return pool
 
     def take_unused(self) -> Sequence[_P]:
-        """Remove and return the pools of instances that are gone. The caller must close them."""
+        """Remove and return the pools of deregistered instances. The caller must close them."""
         if monotonic() < self._sweeps_s:
             return ()
         self._sweeps_s = monotonic() + SWEEP_S

@@ -18,13 +18,25 @@ from waypost.integrations._outbound.hedge_timer import HedgeTimer
 RETRY_SHARE: Final = 0.2
 """The allowed ratio of retries to recent calls. This is Finagle's default."""
 RETRIES_SPARE: Final = 30
-"""The retries allowed on top of ``RETRY_SHARE``, so that a client with few calls can retry too."""
+"""The number of retries that are allowed in addition to the ``RETRY_SHARE`` ratio.
+
+This allowance lets a client retry even if it has made only a few calls.
+"""
 _DECAY_PER_S: Final = 0.9
-"""The per-second decay of the counters, which makes the budget cover about ten seconds."""
+"""The factor by which the call and retry counters are multiplied every second.
+
+With this factor, the retry budget reflects roughly the last ten seconds.
+"""
 HEDGE_S_MIN: Final = 1.0
-"""The minimum automatic hedge delay, so that ordinary pauses do not cause duplicate requests."""
+"""The minimum time to wait before automatically sending a hedged (duplicate) request.
+
+The minimum prevents brief pauses in a fast service from triggering duplicate requests.
+"""
 _LOOKUP_LASTS_S: Final = 5.0
-"""How long a failed lookup is cached, so that calls to an unknown name do not all block on it."""
+"""How long to cache a failed service lookup.
+
+Without caching, every call to an unknown name would block on a new lookup.
+"""
 
 
 def is_machine(host: str) -> bool:
@@ -42,7 +54,9 @@ class Route:
         self.service = service
         self.has_had_instances = False
         self.is_host = False
-        """Whether the name resolves in DNS. This is checked only if the service has no instances.
+        """Whether the service name also resolves as a host name in DNS.
+
+        The DNS lookup is done only if the service has no instances.
         """
         self.error: WaypostError | None = None
         """The error that prevented loading the service, if any."""
@@ -61,7 +75,10 @@ class Route:
         """The hedge timer of the event loop that made the latest call."""
 
     def look(self, host: str) -> None:
-        """Block until the service is loaded, and look up ``host`` in DNS if it has no instances."""
+        """Block until the service's instances are loaded.
+
+        If the service has no instances, also check whether ``host`` resolves in DNS.
+        """
         try:
             client_loop_of(self.service).wait(self.service.ready())
         except WaypostError as error:
@@ -74,8 +91,9 @@ class Route:
         decay = _DECAY_PER_S ** (now_s - self.ages_s + 1)
         self.calls *= decay
         self._retries *= decay
-        # Decay this by a fixed step instead of by elapsed time. Otherwise, a slow service that is
-        # rarely called would appear fast after each idle period, and every call would be hedged.
+        # Decay the slowest response time by a fixed step instead of by elapsed time. Otherwise, a
+        # slow service that is rarely called would appear fast after each idle period, and every
+        # call would be hedged.
         self.slowest_s *= 0.99
         self.note_time(0)
         self.ages_s = now_s + 1
@@ -85,9 +103,10 @@ class Route:
         self.hedge_s = max(HEDGE_S_MIN, 2 * self.slowest_s)
 
     def take_retry(self) -> bool:
-        """Consume one retry and return True, or return False if the budget is exhausted.
+        """Take one retry from the retry budget. Return False if the budget is exhausted.
 
-        Without a budget, retries would triple the load on an overloaded service.
+        The budget prevents retries from multiplying the load on a service that is already
+        overloaded.
         """
         is_allowed = self._retries + 1 <= RETRY_SHARE * self.calls + RETRIES_SPARE
         self._retries += is_allowed

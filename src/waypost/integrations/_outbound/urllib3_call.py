@@ -1,4 +1,4 @@
-"""Call logic shared by the integrations for urllib3 and for requests, which is built on it."""
+"""Load-balancing code that the urllib3 and requests integrations share."""
 
 from collections.abc import Collection
 from functools import lru_cache
@@ -12,7 +12,9 @@ from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.route import Route
 
 _SENT_AT_ONCE_BYTES: Final = 16_384
-"""The largest body that is assumed to fit the socket's send buffer, so that sending cannot block.
+"""The maximum size of a request body that is assumed to fit in the socket's send buffer.
+
+Sending a body of this size does not block.
 """
 _R = TypeVar("_R")
 
@@ -28,10 +30,11 @@ class Urllib3Call(SyncCall[_R]):
         body: object,
     ) -> None:
         # A generator or file body can only be read once, so a retry would silently send an empty
-        # body. Treat its size as infinite, which disables retries.
+        # body. Treat the size of such a body as infinite, which disables retries.
         size = 0 if body is None else len(body) if isinstance(body, bytes | str) else inf
-        # urllib3 also applies the connect timeout while it sends the body. Shorten that timeout
-        # only for small bodies, because it could abort a slow upload.
+        # urllib3 also applies the connect timeout while it sends the request body. A short connect
+        # timeout could therefore abort a large upload, so shorten the timeout only for small
+        # bodies.
         self._limits_connect = size <= _SENT_AT_ONCE_BYTES
         is_idempotent = size < inf and router.may_repeat(method, target, headers)
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)

@@ -16,13 +16,16 @@ from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc._sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
-"""The name of the gRPC trailer that carries an ORCA load report as text.
+"""The name of the gRPC trailer that carries an ORCA load report in text format.
 
-gRPC's own balancers read the binary "-bin" trailer, but gRPC does not expose that trailer to Python
-clients.
+gRPC's built-in balancers read the binary ("-bin") trailer. The text trailer is sent as well,
+because Python clients cannot access the binary trailer.
 """
 _ORCA: Final = struct.Struct("<BdBdBd")
-"""The protobuf encoding of fields 1, 6 and 7 of ``OrcaLoadReport``, each a tag and a double."""
+"""The binary layout of an ``OrcaLoadReport`` protobuf message with fields 1, 6 and 7.
+
+Each field is encoded as a one-byte tag followed by a double.
+"""
 
 
 async def serve(

@@ -20,7 +20,10 @@ from waypost.integrations._outbound.route import Route
 from waypost.model import Instance, validate_service
 
 LOOK_S: Final = 0.05
-"""The polling interval while waiting for an instance. A poll only reads memory, so it is cheap."""
+"""The polling interval while waiting for an instance to become available.
+
+Each poll only reads local memory, so frequent polling is cheap.
+"""
 Options = Sequence[tuple[str, Any]]
 FAILURE_KINDS: Final[dict[StatusCode, FailureKind]] = {
     StatusCode.UNAVAILABLE: "server_error",
@@ -112,7 +115,7 @@ class NamedMethod:
         self._arguments = path, codecs, more
 
     def at(self, route: Route, endpoint: Endpoint) -> Any:
-        """Return this method's callable on the subchannel of an instance."""
+        """Return the gRPC callable that invokes this method on the given instance."""
         if self.channel.is_closed:
             raise ValueError("The channel is closed. Open a new one.")
         sub = self.channel.subs.of(route.service, endpoint)
@@ -175,9 +178,9 @@ class GrpcCall(BalancedCall[Any]):
     def note_error(self, error: Any, endpoint: Endpoint) -> None:
         """Record whether a gRPC error means that the request was never sent.
 
-        The status code does not reveal this, so the error's details text is checked. A server may
-        pass on the same text from one of its own failed calls, so the text is trusted only if the
-        subchannel is disconnected.
+        The status code does not indicate this, so the error message is checked for a connection
+        failure. A server could return the same message if one of its downstream calls failed, so
+        the message is trusted only if the subchannel is disconnected.
         """
         core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
         failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value
@@ -215,7 +218,11 @@ class GrpcCall(BalancedCall[Any]):
             raise
 
     def closed(self, started: StartedCall, code: StatusCode) -> None:
-        """End a call that ``open`` started. A successful call's duration is not recorded."""
+        """Record the end of a call that was started with ``open``.
+
+        The duration of a successful call is not recorded, because the lifetime of a stream does not
+        reflect the instance's latency.
+        """
         if FAILURE_KINDS.get(code) == "server_error":
             self.end(started, False, code.name)
         else:

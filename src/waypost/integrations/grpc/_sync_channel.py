@@ -57,10 +57,10 @@ def channel(
 
 
 class _NoInstanceError(grpc.RpcError):
-    """The error for a service without an available instance.
+    """The error that is raised when a service has no available instance.
 
-    Like gRPC's own errors, it also implements the call interface, because interceptors rely on
-    that.
+    Interceptors expect gRPC errors to behave like call objects, so this class implements that
+    interface too.
     """
 
     def __init__(self, code: grpc.StatusCode, why: str) -> None:

@@ -87,8 +87,8 @@ class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
 class _DeferredCall:
     """The call object that a stub returns immediately, before an instance is picked.
 
-    If it is awaited right away, the call runs in the caller's task. Otherwise it runs in a new
-    task, which is about 10% slower.
+    If the caller awaits the object right away, the RPC runs in the caller's task. Otherwise, the
+    RPC runs in a new task, which is about 10% slower.
     """
 
     def __init__(
@@ -162,8 +162,8 @@ class _DeferredCall:
         try:
             outcome = yield from self._work.__await__()
         except BaseException as error:
-            # ``cancel`` was called on this RPC, and it canceled the task only to interrupt the
-            # call. Withdraw that cancellation request from the task.
+            # If the RPC's cancel() method was called, it canceled the awaiting task only to
+            # interrupt the RPC. Undo the task's cancellation so that the task can continue.
             if self._outcome.cancelled() and task is not None:
                 task.uncancel()
             self._end(error)
@@ -259,7 +259,7 @@ class _DeferredStream(_DeferredCall):
         await (await self._real()).write(request)
 
     async def done_writing(self) -> None:
-        with suppress(AioRpcError):  # The caller gets this error later, when it reads the response.
+        with suppress(AioRpcError):  # The caller gets the error when reading the response.
             await (await self._real()).done_writing()
 
 
