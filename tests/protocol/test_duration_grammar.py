@@ -4,7 +4,12 @@ import re
 
 import pytest
 
-from waypost._protocol.durations import DURATION_PATTERN, parse_duration, parse_go_duration
+from waypost._protocol.durations import (
+    DURATION_CHARS_MAX,
+    DURATION_PATTERN,
+    parse_duration,
+    parse_go_duration,
+)
 
 
 @pytest.mark.parametrize(
@@ -31,3 +36,9 @@ def test_huge_duration_fits_in_64_bits_of_milliseconds() -> None:
 def test_go_grammar_has_no_days_and_no_plain_numbers(text: str, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         parse_go_duration(text)
+
+
+def test_plain_number_may_use_the_whole_length_limit() -> None:
+    assert parse_duration("2".zfill(DURATION_CHARS_MAX)) == 2
+    with pytest.raises(ValueError, match="not a duration"):
+        parse_duration("2".zfill(DURATION_CHARS_MAX + 1))

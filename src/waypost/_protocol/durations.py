@@ -46,7 +46,7 @@ def parse_duration(text: str) -> float:
     Raises:
         ValueError: The text is not a duration.
     """
-    ns = _sum_terms(text + "s" if re.fullmatch(_NUMBER, text) else text)
+    ns = _sum_terms(text, "s" if re.fullmatch(_NUMBER, text) else "")
     if ns is None:
         raise ValueError(
             f"{text[:80]!r} is not a duration. Write 500ms, 2s, 1m30s, 24h, 30d or a number of "
@@ -92,12 +92,12 @@ def format_duration(ns: int) -> str:
     return f"{hours}h{text}" if hours else text
 
 
-def _sum_terms(text: str) -> int | None:
+def _sum_terms(text: str, implied_unit: str = "") -> int | None:
     """Convert text such as "1m30s" to nanoseconds, or return None if the text is malformed."""
-    if len(text) > DURATION_CHARS_MAX or not _TERMS.fullmatch(text):
+    if len(text) > DURATION_CHARS_MAX or not _TERMS.fullmatch(text + implied_unit):
         return None
     total = 0
-    for number, unit in _TERM.findall(text):
+    for number, unit in _TERM.findall(text + implied_unit):
         whole, _, fraction = number.partition(".")
         total += int(whole + fraction) * _UNIT_NS[unit] // 10 ** len(fraction)
     return total
