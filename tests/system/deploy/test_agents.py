@@ -28,7 +28,7 @@ async def test_an_older_client_stays_with_its_replica_and_a_newer_one_outlives_a
                 await older.call_tool("look")
         async with Client(waypost.mcp.server("orders", balancer)) as newer:
             there.kill(there.serving[0])
-            with pytest.raises(MCPError, match="orders: "):
+            with pytest.raises(MCPError, match="request to orders failed"):
                 await newer.call_tool("look")
             await there.start(port)
             assert not (await newer.call_tool("look")).is_error

@@ -44,8 +44,7 @@ class RosterEntry:
         self.state = state
         self.seed = seed_of(*key)
         self.follows: ServiceName = ""
-        """The service that this alias check refers to, or empty unless the alias runs on this node.
-        """
+        """The target service if this is an alias check that runs on this node, otherwise empty."""
         self.is_late = False
         self.is_mine = False
         self.is_proposing = False

@@ -162,8 +162,8 @@ class _DeferredCall:
         try:
             outcome = yield from self._work.__await__()
         except BaseException as error:
-            # If the RPC's cancel() method was called, it canceled the awaiting task only to
-            # interrupt the RPC. Undo the task's cancellation so that the task can continue.
+            # cancel() interrupts the RPC by canceling the task that awaits it. The task itself
+            # should keep running, so undo that cancellation.
             if self._outcome.cancelled() and task is not None:
                 task.uncancel()
             self._end(error)

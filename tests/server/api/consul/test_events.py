@@ -68,7 +68,7 @@ async def test_a_wait_ends_with_the_next_event_of_that_name(server: Mounted) -> 
 async def test_an_event_is_small_and_has_a_name(server: Mounted) -> None:
     assert (await server.request("/v1/event/fire/", 400, method="PUT")).text == "Missing name"
     too_large = await server.request("/v1/event/fire/a", 400, method="PUT", content=bytes(513))
-    assert "at most 512" in too_large.text
+    assert "the limit is 512" in too_large.text
 
 
 async def test_an_event_that_so_many_followed_that_it_is_forgotten_ends_a_wait(

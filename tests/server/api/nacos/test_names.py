@@ -47,7 +47,7 @@ def test_all_metadata_that_nacos_takes_is_kept_as_it_is(metadata):
 
 
 def test_metadata_has_a_limit_all_the_same():
-    with pytest.raises(Invalid, match="at most 32768"):
+    with pytest.raises(Invalid, match="the limit is 32768"):
         instance_of(read_name("", "", "a"), Host("::1", 80, metadata={"k": "v" * 40_000}), "a")
 
 

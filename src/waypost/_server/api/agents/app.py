@@ -113,9 +113,7 @@ def origin_of(request: Request) -> str:
 def page_size(field: str, requested: int) -> int:
     """Validate the requested page size and cap it at ``PAGE_MAX``."""
     if requested < 1:
-        raise Invalid(
-            f"The {field} must be between 1 and {PAGE_MAX}, but it is {requested}.", field=field
-        )
+        raise Invalid(f"The {field} must be at least 1, but it is {requested}.", field=field)
     return min(requested, PAGE_MAX)
 
 

@@ -363,7 +363,7 @@ class NodeRegistry:
         return await peers.handle(request)
 
     def note_read(self, key: str, principal: Principal | None = None) -> None:
-        """Record a key read in the access log. The principal defaults to the current one."""
+        """Add an access log entry for a read of ``key``, by default for the current principal."""
         principal, trail = principal or PRINCIPAL.get(), self._node.audit_trail
         if principal is not None and trail is not None:
             trail.saw(
