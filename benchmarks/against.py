@@ -2,10 +2,10 @@
 
     python -m benchmarks etcd cluster consul dns apis scale micro --against COMMIT [--rounds 5]
 
-The other commit is checked out into a temporary directory with its own virtual environment. The
-speed of a machine drifts, so each round measures all sides and the result is the median of the
-per-round ratios. A ratio above 1 always means that this build is better, including for memory use
-and p99 latency.
+The other commit is checked out into a temporary directory, and each build gets its own virtual
+environment. The speed of a machine drifts, so each round measures all sides and the result is the
+median of the per-round ratios. A ratio above 1 always means that this build is better, including
+for memory use and p99 latency.
 
 etcd and Consul are included if they are installed. Set ``WAYPOST_BENCH_ETCD`` to a comma-separated
 list of etcd executables, and ``WAYPOST_BENCH_CONSUL`` to the Consul executable.
@@ -69,24 +69,36 @@ class Build(NamedTuple):
 
 
 @contextlib.contextmanager
+def installed(name: str, root: Path) -> Iterator[Build]:
+    """Install a checkout in a new environment.
+
+    Both builds need one. The development environment has optional packages that enable more APIs,
+    so a server started from it is not comparable with a server that has only ``waypost[server]``.
+    """
+    with tempfile.TemporaryDirectory() as venv:
+        print(f"Installing {name} …", flush=True)
+        subprocess.run([sys.executable, "-m", "venv", venv], check=True)
+        python = f"{venv}/bin/python"
+        pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+        # For a commit that predates the extra, pip warns and installs the server anyway.
+        subprocess.run([*pip, "--editable", f"{root}[server]"], check=True)
+        build = Build(name, root, python)
+        imported = build.run("-c", "import waypost; print(waypost.__file__)").strip()
+        if not Path(imported).resolve().is_relative_to(root.resolve()):
+            raise RuntimeError(f"The build of {name} imports {imported}. Unset PYTHONPATH.")
+        yield build
+
+
+@contextlib.contextmanager
 def checked_out(commit: str) -> Iterator[Build]:
-    """Check out a commit into a temporary directory and install it in a new environment."""
+    """Check out a commit into a temporary directory and install it."""
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory) / "build"
         git = ["git", "-C", str(ROOT), "worktree"]
         subprocess.run([*git, "add", "--quiet", "--detach", str(root), commit], check=True)
         try:
-            print(f"Installing {commit} …", flush=True)
-            subprocess.run([sys.executable, "-m", "venv", f"{directory}/venv"], check=True)
-            python = f"{directory}/venv/bin/python"
-            pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-            # For a commit that predates the extra, pip warns and installs the server anyway.
-            subprocess.run([*pip, "--editable", f"{root}[server]"], check=True)
-            build = Build(commit, root, python)
-            imported = build.run("-c", "import waypost; print(waypost.__file__)").strip()
-            if not Path(imported).resolve().is_relative_to(root.resolve()):
-                raise RuntimeError(f"The build of {commit} imports {imported}. Unset PYTHONPATH.")
-            yield build
+            with installed(commit, root) as build:
+                yield build
         finally:
             subprocess.run([*git, "remove", "--force", str(root)], check=True)
 
@@ -253,7 +265,6 @@ Pairs = dict[str, dict[str, list[tuple[float, float]]]]
 
 def main(names: list[str], commit: str, rounds: int) -> int:
     """Run the comparison and print a table. Return 1 if this build is too slow, else 0."""
-    here = Build("this build", ROOT, sys.executable)
     # Debian builds Python with PGO, but its configuration arguments don't show that.
     has_pgo = "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
     has_pgo |= sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
@@ -261,7 +272,7 @@ def main(names: list[str], commit: str, rounds: int) -> int:
         f"Python {sys.version.split()[0]} {'with' if has_pgo else 'without'} PGO, {speedups.BUILD}"
     )
     pairs: Pairs = {}
-    with checked_out(commit) as other:
+    with installed("this build", ROOT) as here, checked_out(commit) as other:
         for number in range(rounds):
             for name in names:
                 print(f"Round {number + 1} of {rounds}: {name}", flush=True)
