@@ -60,6 +60,8 @@ def environment(directory: Path) -> Iterator[dict[str, str]]:
         yield {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            # The simulator is not installed, so its page must be able to import it from the clone.
+            "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])),
             "WAYPOST": thread.server.native_address,
             "WAYPOST_HTTP": thread.server.http_address,
             "WAYPOST_DNS": thread.server.addresses["dns"],

@@ -14,7 +14,7 @@ def server_problem() -> str:
     if find_spec("fcntl") is None:
         return "The Waypost server does not run on Windows. Use Linux, WSL or a container."
     if not all(map(find_spec, _SERVER_MODULES)):
-        # Suggest a local path. Waypost is not published on PyPI, so "pip install waypost" could
+        # Suggest a local path. Waypost is not published on PyPI, so installing it by name could
         # install an unrelated package.
         return (
             "The server's dependencies are not installed. Run pip install './waypost[server]', "
