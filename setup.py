@@ -1,6 +1,7 @@
-"""Build the optional C extension. All other build settings are in pyproject.toml.
+"""Build the optional C extension, and record the Git commit in the package.
 
-If it cannot be built, or with WAYPOST_PURE=1, Waypost is installed without it.
+If the extension cannot be built, or with WAYPOST_PURE=1, Waypost is installed without it. All other
+build settings are in pyproject.toml.
 """
 
 import os
@@ -9,8 +10,37 @@ import sysconfig
 from pathlib import Path
 
 from setuptools import Extension, setup
+from setuptools.command.build_py import build_py
+from setuptools.command.sdist import sdist
 
 FOLDER = Path("src/waypost/_server/catalog/speedups")
+COMMIT_FILE = Path("waypost/_protocol/commit.txt")
+
+
+def record_commit(directory: Path) -> None:
+    """Write the commit into the copy of the package that is being built in ``directory``."""
+    sys.path.insert(0, "src")
+    from waypost._protocol.exact_version import commit_of
+
+    if commit := commit_of(Path()):
+        (directory / COMMIT_FILE).write_text(f"{commit}\n")
+
+
+class BuildWithCommit(build_py):
+    def run(self) -> None:
+        super().run()
+        # An editable install reads the commit from the checkout, so that it stays current.
+        if not self.editable_mode:
+            record_commit(Path(self.build_lib))
+
+
+class SdistWithCommit(sdist):
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, files)
+        record_commit(Path(base_dir, "src"))
+
+
+COMMANDS = {"build_py": BuildWithCommit, "sdist": SdistWithCommit}
 
 is_wanted = os.environ.get("WAYPOST_PURE", "") in ("", "0")
 # Free-threaded Python has no limited API, and Windows runs only the client, which needs no C code.
@@ -25,6 +55,7 @@ if is_wanted and is_supported:
         py_limited_api=True,
         optional=True,
     )
-    setup(ext_modules=[extension], options={"bdist_wheel": {"py_limited_api": "cp311"}})
+    options = {"bdist_wheel": {"py_limited_api": "cp311"}}
+    setup(cmdclass=COMMANDS, ext_modules=[extension], options=options)
 else:
-    setup()
+    setup(cmdclass=COMMANDS)

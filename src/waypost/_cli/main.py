@@ -15,10 +15,10 @@ from typing import Final
 
 import click
 
-from waypost import __version__
 from waypost._cli import exits
 from waypost._cli.terminal import sentence, warn
 from waypost._client.extras import require_server, server_problem
+from waypost._protocol.exact_version import exact_version
 from waypost._server.catalog import speedups
 from waypost.errors import WaypostError, did_you_mean
 
@@ -119,11 +119,25 @@ def _unavailable_command(name: str) -> click.Command:
     )
 
 
+def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -> None:
+    # click.version_option needs the version in advance, which would slow down every command.
+    if is_given and not context.resilient_parsing:
+        click.echo(f"{context.info_name} {exact_version()} ({speedups.BUILD})")
+        context.exit()
+
+
 @click.command(
     cls=LazyCommands,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(__version__, message=f"%(prog)s %(version)s ({speedups.BUILD})")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
 def commands() -> None:
     """Waypost is a service registry with client-side load balancing.
 

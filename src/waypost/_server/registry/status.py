@@ -1,6 +1,6 @@
 """Build the status report of a node."""
 
-from waypost import __version__
+from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
 from waypost._protocol.wire import NodeStatus
 from waypost._server.catalog import speedups
@@ -21,7 +21,7 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
     unready_reason = node.unready_reason
     return NodeStatus(
         node=node.name,
-        version=__version__,
+        version=exact_version(),
         cluster=node.cluster,
         engine=engine.engine,
         role=engine.role,

@@ -19,7 +19,6 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost import __version__
 from waypost._protocol.commands import (
     Command,
     Deregister,
@@ -30,6 +29,7 @@ from waypost._protocol.commands import (
     Register,
     SetHealth,
 )
+from waypost._protocol.exact_version import exact_version
 from waypost._protocol.health_checks import Check, CheckState, CheckStatus, NodeEntry
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._server.api.consul.blocking_queries import remaining
@@ -211,7 +211,7 @@ async def self_(call: Call) -> BufferedResponse:
                 join_host_port(shown["Address"], split_host_port(state.address)[1]),
                 state.datacenter,
             ),
-            "Stats": {"consul": consul, "waypost": {"version": __version__}},
+            "Stats": {"consul": consul, "waypost": {"version": exact_version()}},
             "Meta": shown["Meta"],
             "xDS": None,
         }

@@ -7,8 +7,8 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from waypost import __version__
 from waypost._protocol.diagnostics import ServiceHealth
+from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost._server.catalog import speedups
 from waypost._server.registry.diagnostics.consensus_trace import SYNC_BUCKETS_S
@@ -149,7 +149,7 @@ def _consensus_metrics(node: Node) -> list[Metric]:
     buckets = zip((*map(str, SYNC_BUCKETS_S), "+Inf"), accumulate(trace.syncs), strict=True)
     syncs = [({"le": bound}, float(below)) for bound, below in buckets]
     syncs.append(({}, node.engine.syncs[1] if any(trace.syncs) else 0))
-    build = {"version": __version__, "build": speedups.BUILD, "engine": status.epoch.engine}
+    build = {"version": exact_version(), "build": speedups.BUILD, "engine": status.epoch.engine}
     return [
         Metric(
             "waypost_build_info", "gauge", "Version, build and engine of this node.", [(build, 1)]

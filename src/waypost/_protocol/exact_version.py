@@ -1,0 +1,39 @@
+"""Identify the build of Waypost that is running.
+
+Many commits share one release number, so the number alone cannot show that two nodes differ.
+"""
+
+import functools
+from pathlib import Path
+
+from waypost import __version__
+
+
+@functools.cache
+def exact_version() -> str:
+    """Return the release number and the Git commit, such as ``0.1.0+g1a2b3c4d``.
+
+    The suffix ``.dirty`` marks uncommitted changes. If the commit is unknown, because the package
+    was built from files outside a Git checkout, the result is the release number alone.
+    """
+    package = Path(__file__).parents[1]
+    recorded = package / "_protocol" / "commit.txt"  # setup.py writes this file.
+    commit = recorded.read_text().strip() if recorded.exists() else commit_of(package.parents[1])
+    return f"{__version__}+g{commit}" if commit else __version__
+
+
+def commit_of(checkout: Path) -> str:
+    """Return the abbreviated commit of a Git checkout, or "" if the directory is not one."""
+    import subprocess
+
+    if not (checkout / ".git").exists():
+        return ""
+    command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*", "--dirty=.dirty"]
+    try:
+        return (
+            subprocess.check_output(command, cwd=checkout, stderr=subprocess.DEVNULL)
+            .decode()
+            .strip()
+        )
+    except (OSError, subprocess.CalledProcessError):
+        return ""
