@@ -57,6 +57,7 @@ _HOMES = {
     "NodeStatus": "waypost._protocol.wire",
     "ServiceSummary": "waypost._protocol.wire",
     "SiteStatus": "waypost._protocol.wire",
+    "Build": "waypost._protocol.versions",
     "Candidate": "waypost.balance",
     "Choice": "waypost.balance",
     "PolicyName": "waypost.balance",

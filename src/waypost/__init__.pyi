@@ -15,6 +15,7 @@ from waypost._client.service import Service, ServiceCall
 from waypost._protocol.agents.descriptions import AgentProtocol, Description, description_of
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.identities import AuthMode
+from waypost._protocol.versions import Build
 from waypost._protocol.wire import (
     Checked,
     Consistency,
@@ -83,6 +84,7 @@ __all__ = [
     "BlockingRegistry",
     "BlockingService",
     "BlockingWatch",
+    "Build",
     "CallReport",
     "Candidate",
     "Change",

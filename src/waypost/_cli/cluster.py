@@ -15,7 +15,7 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import Word, is_given, json_option, server_option
 from waypost._cli.recover import recover
 from waypost._cli.terminal import echo, warn
-from waypost._client.admin import request_access, request_cluster
+from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.wire import (
@@ -277,6 +277,27 @@ def switch(
     if anyway:
         settings["anyway"] = "yes"
     return _run_operation(server, f"switch to {engine}", "switch", engine=engine, settings=settings)
+
+
+@cluster.command("upgrade")
+@server_option
+@json_option
+def upgrade(server: str) -> int | None:
+    """Raise the cluster version after all nodes have been upgraded.
+
+    The new version enables the features and rules that older nodes do not support. After this
+    command, no node can be downgraded, so take a backup first.
+    """
+
+    async def send_request() -> None:
+        await request_cluster(server, ClusterRequest("upgrade"))
+        node, _ = await read_status(server)
+        if output.is_for_people():
+            echo(f"The cluster uses version {node.cluster_version}, the newest that it supports.")
+        else:
+            output.print_json({"cluster_version": node.cluster_version})
+
+    return run(send_request(), "raise the cluster version", server)
 
 
 def _run_operation(

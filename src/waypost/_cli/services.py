@@ -129,6 +129,7 @@ async def status(registry: "waypost.Registry") -> int:
         shown |= {
             "without_token": ", ".join(node.without_token),
             "https_port": node.https_port or "",
+            "builds": ", ".join(f"{name} {build.version}" for name, build in node.builds.items()),
             "uptime_s": f"{node.uptime_s:.0f} s",
             "age_ms": f"{node.age_ms} ms",
         }

@@ -12,12 +12,13 @@ time in milliseconds.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
+from waypost._protocol.versions import NEWEST
 from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName, SessionId
 
 
@@ -477,6 +478,16 @@ class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False
     epoch: int
 
 
+class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
+    """Raise the cluster version, unless it is already higher. The command returns the new version.
+
+    A node cannot decode a version that it does not support. The node then stops, instead of
+    applying later entries by outdated rules.
+    """
+
+    version: Annotated[int, msgspec.Meta(le=NEWEST)]
+
+
 class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     """Specify the identity on whose behalf a write is made.
 
@@ -518,8 +529,12 @@ Command = (
     | Transact
     | IdentityCommand
     | TrustCommand
+    | RaiseVersion
     | ActFor
 )
+SINCE_VERSION: Final[dict[type, int]] = {}
+"""The cluster version that each command requires. Commands that are not listed are always allowed.
+"""
 ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckCommand
 """The commands that a client may send. All other commands are created by nodes."""
 

@@ -15,6 +15,7 @@ import msgspec
 from waypost._protocol.commands import ClientCommand, Outcome
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.identities import AuthMode, Grants
+from waypost._protocol.versions import Build
 from waypost.model import (
     PLAIN_QUERY,
     Change,
@@ -499,9 +500,13 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     site: str = ""
     """The name of the local site, or "" if the node does not watch any remote sites."""
     sites: list[SiteStatus] = []
+    cluster_version: int = 0
+    """The cluster version, or 0 if the node is too old to report it."""
+    builds: dict[str, Build] = {}
+    """The build of this node and of each node that it is in contact with, by name."""
 
 
-ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch"]
+ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch", "upgrade"]
 
 
 class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):

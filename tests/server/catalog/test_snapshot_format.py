@@ -25,6 +25,7 @@ from waypost._protocol.commands import (
     Suspect,
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.eviction import Bucket
@@ -286,7 +287,7 @@ def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
     chunks = dump(feed.catalog, chunk_bytes=1, with_history=False)
     frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in chunks]
 
-    assert [len(frame[4]) for frame in frames[1:]] == [1_050, 0, 0, 0, 0]
+    assert [len(frame[4]) for frame in frames[2:]] == [1_050, 0, 0, 0, 0]
     assert [len(frame[5]) for frame in frames[1:]] == [256, 256, 256, 256, 26]
     assert state(load(dump(feed.catalog))) == state(feed.catalog)
 
@@ -438,7 +439,7 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
     field of a check, ``registered_from``, was added later and is empty here.
     """
     entries = msgspec.msgpack.decode((DATA / "entries.bin").read_bytes(), type=list[LogBatch])
-    catalog, found = Catalog(), blake2b(digest_size=16)
+    catalog, found = Catalog(version=V1), blake2b(digest_size=16)
 
     for index, batch in enumerate(entries, 1):
         apply_entry(catalog, index, batch)
@@ -492,7 +493,20 @@ def test_invalid_snapshot_with_a_valid_checksum_is_rejected(
         load(framed(*payloads))
 
 
-@pytest.mark.parametrize("head", [[0, "waypost catalog", 8, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
+@pytest.mark.parametrize(("cluster_version", "written"), [(V1, 7), (NEWEST, 8)])
+def test_the_cluster_version_selects_the_format(cluster_version: int, written: int) -> None:
+    (chunk,) = dump(Catalog(version=cluster_version))
+
+    assert b"waypost catalog" + bytes([written]) in chunk
+    assert load([chunk]).version == cluster_version
+
+
+def test_a_snapshot_of_an_unsupported_cluster_version_is_refused() -> None:
+    with pytest.raises(CorruptData, match="Upgrade Waypost"):
+        load(dump(Catalog(version=NEWEST + 1)))
+
+
+@pytest.mark.parametrize("head", [[0, "waypost catalog", 9, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
 def test_a_format_of_another_release_is_refused_by_name(head: list[object]) -> None:
     with pytest.raises(CorruptData, match="Use the release that wrote it"):
         load(framed(head))

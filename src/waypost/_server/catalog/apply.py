@@ -36,6 +36,7 @@ from waypost._protocol.commands import (
     PutInvite,
     PutKey,
     PutNode,
+    RaiseVersion,
     ReapCheck,
     Register,
     RegisterChecked,
@@ -138,6 +139,11 @@ def run_encoded(catalog: Catalog, encoded: bytes) -> Outcome:
     return COMMANDS[type(command)](catalog, command)
 
 
+def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
+    catalog.version = max(catalog.version, command.version)
+    return catalog.version
+
+
 COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     Register: instance_commands.register,
     RegisterChecked: instance_commands.register_checked,
@@ -173,5 +179,6 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     PutInvite: trust.put_invite,
     AdmitNode: trust.admit_node,
     DismissNode: trust.dismiss_node,
+    RaiseVersion: _raise_version,
 }
 """The handler of each command type."""

@@ -1,11 +1,11 @@
 """Serialize the whole catalog to a snapshot, and load it again.
 
-A version 7 snapshot is a stream of frames, each ``length (u32 big-endian), checksum (u32
+A version 8 snapshot is a stream of frames, each ``length (u32 big-endian), checksum (u32
 big-endian), payload``. The checksum is the CRC-32 of the payload, seeded with the checksum of the
 previous frame, so missing, repeated and reordered frames are detected as well as damaged ones. A
 payload is a positional MessagePack array whose first element is the frame kind:
 
-    0 Head      [0, "waypost catalog", 7, revision, now_ms, serial, services, instances, sessions,
+    0 Head      [0, "waypost catalog", 8, revision, now_ms, serial, services, instances, sessions,
                  clients, has keyspace, check rows, checks revision, nodes revision]
     1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
     2 Records   [2, service, revision, bucket or nil, [orphan id, ...], [record, ...]]
@@ -25,16 +25,20 @@ payload is a positional MessagePack array whose first element is the frame kind:
     21 Owned    [21, [[resource, quota usage], ...]]
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
+    24 Version  [24, cluster version]
 
 The frames appear in this order:
 
-1. One Head, which contains the counts that the loader uses to verify completeness.
+1. One Head, which contains the counts that the loader uses to verify completeness, and Version.
 2. Access, Identity and Owned.
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows and Bulk.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
 6. Checked, Checks, Nodes and Revisions.
 7. The history, which consists of Block frames and one Latest.
+
+At cluster version 1, a snapshot has version 7 and no Version frame, so that older builds can load
+it.
 
 A snapshot without the history has version 6. If the registry was also never secured, it has version
 4 and no Access frame. Version 5 lacked the trust state and the owners. All of these can be loaded.
@@ -56,6 +60,7 @@ import msgspec
 from waypost._protocol.commands import Outcome, Refused
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
+from waypost._protocol.versions import NEWEST, V1
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
@@ -87,6 +92,7 @@ MAGIC: Final = "waypost catalog"
 VERSION: Final = 4
 VERSION_WITH_IDENTITIES: Final = 6
 VERSION_WITH_HISTORY: Final = 7
+VERSION_WITH_CLUSTER_VERSION: Final = 8
 CHUNK_BYTES: Final = 128 * 1024
 """The target size of a snapshot chunk.
 
@@ -229,6 +235,10 @@ class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=Fa
     entries: list[EntryChanges]
 
 
+class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
+    cluster_version: int
+
+
 _CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Owned
@@ -243,6 +253,7 @@ _Payload = (
     | _AccessFrame
     | _HistoryBlock
     | _LatestChanges
+    | _Version
 )
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Payload)
@@ -326,11 +337,13 @@ def _captured(
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
     has_access = with_history or catalog.identities.revision or catalog.trust != Trust()
     version = VERSION_WITH_IDENTITIES if has_access else VERSION
+    if with_history:
+        version = VERSION_WITH_HISTORY if catalog.version == V1 else VERSION_WITH_CLUSTER_VERSION
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
     head = _SnapshotHead(
         MAGIC,
-        VERSION_WITH_HISTORY if with_history else version,
+        version,
         catalog.revision,
         catalog.now_ms,
         catalog.serial,
@@ -344,7 +357,7 @@ def _captured(
         nodes.revision,
     )
     return chain(
-        [head],
+        [head] if catalog.version == V1 else [head, _Version(catalog.version)],
         _access_frames(catalog) if has_access else (),
         _keyspace_frames(catalog) if has_keyspace else (),
         _session_frames(sessions),
@@ -500,7 +513,7 @@ class _Loader:
     """Rebuilds a catalog from snapshot frames."""
 
     def __init__(self, changes_max: int) -> None:
-        self._catalog = Catalog(History(changes_max=changes_max))
+        self._catalog = Catalog(History(changes_max=changes_max), version=V1)
         self._has_history = False
         self._services: dict[ServiceName, ServiceEntry] = {}
         self._head: _SnapshotHead | None = None
@@ -518,6 +531,8 @@ class _Loader:
         match payload:
             case _SnapshotHead():
                 self._take_head(payload)
+            case _Version():
+                self._take_version(payload.cluster_version)
             case _Sessions():
                 self._take_sessions(payload)
             case _Records():
@@ -584,15 +599,23 @@ class _Loader:
     def _take_head(self, head: _SnapshotHead) -> None:
         if self._head is not None:
             raise _damaged("it contains a second header")
-        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_HISTORY:
+        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_CLUSTER_VERSION:
             raise CorruptData(
                 f"The snapshot has format {head.magic!r}, version {head.version}, but this "
-                f"release reads {MAGIC!r} up to version {VERSION_WITH_HISTORY}. Use the release "
-                "that wrote it."
+                f"release reads {MAGIC!r} up to version {VERSION_WITH_CLUSTER_VERSION}. Use the "
+                "release that wrote it."
             )
         self._head, catalog = head, self._catalog
         catalog.revision, catalog.now_ms, catalog.serial = head.revision, head.now_ms, head.serial
         catalog.checks.revision, catalog.nodes.revision = head.checks_revision, head.nodes_revision
+
+    def _take_version(self, version: int) -> None:
+        if version > NEWEST:
+            raise CorruptData(
+                f"The snapshot has cluster version {version}, but this build supports versions up "
+                f"to {NEWEST}. Upgrade Waypost."
+            )
+        self._catalog.version = version
 
     def _take_sessions(self, payload: _Sessions) -> None:
         sessions = self._catalog.sessions

@@ -7,6 +7,7 @@ import msgspec
 from waypost._protocol.commands import ActFor, Command, Outcome
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode
+from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
@@ -86,7 +87,9 @@ class Catalog:
     ``granted_as`` returns the names that authorize such a lookup.
     """
 
-    def __init__(self, history: History | None = None) -> None:
+    def __init__(self, history: History | None = None, *, version: int = NEWEST) -> None:
+        self.version = version
+        """The cluster version. A catalog that will replay a stored log must start at ``V1``."""
         self.revision: Revision = 0
         """The index of the last applied log entry."""
         self.now_ms = 0
@@ -239,7 +242,7 @@ class Catalog:
 
         The view does not include keys or lock sessions.
         """
-        copy = Catalog(self.history)
+        copy = Catalog(self.history, version=self.version)
         copy.revision, copy.now_ms, copy.serial = self.revision, self.now_ms, self.serial
         copy.services, copy.sessions = self.services.overlaid(), self.sessions
         copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()

@@ -32,6 +32,7 @@ from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.versions import NEWEST
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials, require_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -88,6 +89,8 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     """The node addresses that the responding peer reported, by node id."""
     is_initial_member: bool
     """Whether this node is one of the cluster's initial members, which can start immediately."""
+    initial_version: int = 0
+    """The first cluster version if this node created the cluster, and otherwise 0."""
 
 
 Commit = Callable[[BootstrapResult], None]
@@ -125,6 +128,8 @@ class _ClusterSearch:
         self._without_cluster: dict[str, tuple[int, bytes]] = {}
         """The node id and key of each peer that has reported having no cluster, by name."""
         self._problems: dict[str, str] = {}
+        self._common_version = NEWEST
+        """The highest cluster version that all peers have reported to support."""
 
     @property
     def question(self) -> bytes:
@@ -181,6 +186,7 @@ class _ClusterSearch:
         elif self.node.members:
             if response.name != self.node.name and self._at(response.name) == address:
                 self._without_cluster[response.name] = response.nid, key
+                self._common_version = min(self._common_version, response.max_cluster_version)
                 self._bootstrap_if_complete()
             else:
                 self._problems[address] = (
@@ -226,7 +232,13 @@ class _ClusterSearch:
             cluster,
         )
         self._settle(
-            BootstrapResult(cluster=cluster, epoch=epoch, released=False, is_initial_member=True)
+            BootstrapResult(
+                cluster=cluster,
+                epoch=epoch,
+                released=False,
+                is_initial_member=True,
+                initial_version=self._common_version,
+            )
         )
 
     def _settle(self, cluster: BootstrapResult) -> None:
@@ -248,7 +260,7 @@ class _ClusterSearch:
             )
         if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
             return response_for(node.nid, node.name, self.found.result())
-        return BootstrapResponse(PEER_VERSION, node.nid, node.name)
+        return BootstrapResponse(PEER_VERSION, node.nid, node.name, max_cluster_version=NEWEST)
 
 
 def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:

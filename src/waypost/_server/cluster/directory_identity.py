@@ -40,6 +40,8 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the node has peers. If so, a damaged log can be repaired from the peers' logs."""
     bootstraps_secured: bool = msgspec.field(default=False, name="founds_secured")
     """True if this node created a registry whose first log entry must enable authentication."""
+    initial_version: int = 0
+    """The first cluster version if this node created the cluster, and otherwise 0."""
 
 
 def generate_nid() -> int:

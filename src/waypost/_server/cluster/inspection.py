@@ -19,6 +19,7 @@ from waypost._consensus.storage.records import BODY_START
 from waypost._consensus.storage.restart import recover_directory
 from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
 from waypost._protocol.commands import decode_batch
+from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, load
 from waypost._server.catalog.state import Catalog
@@ -181,7 +182,7 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
     unreadable = next((index for index in boot.faulty if index <= upto), None)
     if unreadable is not None:
         raise CorruptData(f"Entry {unreadable} cannot be read, so the state after it is unknown.")
-    catalog = load(chunks_of(disk, file)) if file else Catalog()
+    catalog = load(chunks_of(disk, file)) if file else Catalog(version=V1)
     for entry in boot.entries:
         if entry.index > upto:
             break

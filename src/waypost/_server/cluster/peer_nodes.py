@@ -10,6 +10,7 @@ import msgspec
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
 from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._protocol.versions import Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.membership import Membership
@@ -154,6 +155,9 @@ class Cluster:
 
     def members(self) -> list[MemberView]:
         return self.membership.state().members
+
+    def builds(self) -> dict[str, Build]:
+        return {hello.name: hello.build for hello in self.peers.present}
 
     def _relay_load(self, reports: list[LoadReport]) -> None:
         body = peer_frames.encode(reports)

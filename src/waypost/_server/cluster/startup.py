@@ -29,6 +29,7 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.member_names import validate_member_name
+from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.bootstrap import BootstrapResult, NewNode, find_cluster
@@ -47,6 +48,7 @@ from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.registry.cluster_version import own_build
 from waypost._server.registry.node import Node
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
@@ -165,7 +167,7 @@ async def _open_over_etcd(
         cluster, epoch = await find_epoch(
             client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
         )
-    node = new_node(cluster, Catalog())
+    node = new_node(cluster, Catalog(version=V1))
     me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
     external_logs = EtcdLogs(me, etcd, config.settings)
     boot, member_time = Boot(epoch=epoch), MemberTime(clock)
@@ -175,6 +177,7 @@ async def _open_over_etcd(
     try:
         assert external_logs.present is not None
         await external_logs.present.enter(engine)
+        is_new = not (node.revision or await external_logs.present.node_leases.any_is_alive())
     except BaseException:
         await engine.stop()
         raise
@@ -185,6 +188,8 @@ async def _open_over_etcd(
         waits_until_secured=config.must_be_secured,
         bootstraps_secured=config.must_be_secured and not node.catalog.serial,
     )
+    if is_new:
+        node.cluster_version.initialize(NEWEST)
     return node
 
 
@@ -257,7 +262,7 @@ def _open(
     me, cluster_id = identity.nid, int(identity.cluster, 16)
     snapshots = SnapshotStore(disk, cluster=cluster_id, node=me)
     newest = snapshots.newest()
-    catalog = Catalog() if newest is None else load(newest.chunks)
+    catalog = Catalog(version=V1) if newest is None else load(newest.chunks)
     wal, boot = Wal.open(
         disk,
         cluster=cluster_id,
@@ -299,6 +304,7 @@ def _open(
         config.name,
         secrets.randbits(63),
         config.address,
+        build=own_build(),
     )
     addresses = identity.addresses
     cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, random=random)
@@ -312,6 +318,7 @@ def _open(
         waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
         bootstraps_secured=identity.bootstraps_secured,
     )
+    node.cluster_version.initialize(identity.initial_version)
     if (config.initial_cluster or config.seeds) and not config.follows_only:
         cluster.join()
     return node
@@ -383,6 +390,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
                 nid=nid,
                 epoch=epoch,
                 bootstraps_secured=config.must_be_secured,
+                initial_version=NEWEST,
             )
         write_identity(disk, identity)
     if identity.node != config.name:
@@ -415,6 +423,7 @@ async def _find_cluster(
             epoch=cluster.epoch,
             addresses=cluster.addresses,
             bootstraps_secured=config.must_be_secured and cluster.is_initial_member,
+            initial_version=cluster.initial_version,
         )
         write_identity(disk, found)
 

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.epochs.member import MemberStatus
+from waypost._protocol.versions import Build
 
 
 class ExternalLog(Protocol):
@@ -41,6 +42,11 @@ class ExternalLog(Protocol):
     @property
     def live_nodes(self) -> dict[str, str]:
         """The address of each node that is connected to the log, by name."""
+        ...
+
+    @property
+    def builds(self) -> dict[str, Build]:
+        """The build of each node that is connected to the log, by name."""
         ...
 
     def pump(self) -> bool:

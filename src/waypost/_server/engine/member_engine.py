@@ -14,6 +14,7 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
+from waypost._protocol.versions import Build
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_time import Alarm, MemberTime
@@ -137,6 +138,11 @@ class MemberEngine:
     def member_status(self) -> MemberStatus:
         """The consensus member's status, which may reflect entries that are not applied yet."""
         return self._member.status
+
+    @property
+    def external_builds(self) -> dict[str, Build]:
+        """The build of each node that is connected to an external log, by name."""
+        return {} if self._external is None else self._external.builds
 
     @property
     def can_append(self) -> bool:

@@ -14,6 +14,7 @@ from typing import Protocol
 import msgspec
 
 from waypost._consensus.epochs.step import MemberStatus
+from waypost._protocol.versions import Build
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
 from waypost.errors import WaypostError
@@ -134,6 +135,11 @@ class Engine(OrderedLog, Protocol):
 
     @property
     def member_status(self) -> MemberStatus: ...
+
+    @property
+    def external_builds(self) -> dict[str, Build]:
+        """The build of each node that is connected to an external log, by name."""
+        ...
 
     @property
     def trace(self) -> ConsensusTrace: ...

@@ -24,6 +24,7 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.clients import Clients
+from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, CUT_OFF_MS, Freshness
 from waypost._server.registry.load_rounds import LoadRounds
@@ -87,6 +88,8 @@ class Node:
         """Callbacks that return operator warnings for the status report."""
         self.peers: PeerNodes | None = None
         """The other nodes of the cluster, or None if this node cannot have peers."""
+        self.cluster_version = ClusterVersion(self)
+        self.on_status.append(self.cluster_version.warnings)
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
         self.files = Files()
@@ -368,6 +371,7 @@ class Node:
         self.freshness.tick(now)
         self._liveness.tick(now)
         self.writes.tick(now)
+        self.cluster_version.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()
         if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:

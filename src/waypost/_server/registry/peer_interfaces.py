@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from waypost._consensus.epochs.peer_messages import PeerMessage
+from waypost._protocol.versions import Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.transport.peer_frames import Admitted, Invited
 
@@ -93,6 +94,10 @@ class PeerNodes(Protocol):
 
     def members(self) -> list[MemberView]:
         """Return the members and learners of the cluster without contacting other nodes."""
+        ...
+
+    def builds(self) -> dict[str, Build]:
+        """Return the build of each connected node, by name."""
         ...
 
     def last_contact_ns(self, name: str) -> int:

@@ -49,6 +49,8 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         has_users_certificate=node.settings.has_users_certificate,
         without_token=_anonymous_grants(node.catalog),
         build=speedups.BUILD,
+        cluster_version=node.catalog.version,
+        builds=node.cluster_version.builds(),
         site=sites.own_name if sites else "",
         sites=[site.status() for site in sites.others.values()] if sites else [],
     )

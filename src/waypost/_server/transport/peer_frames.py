@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import Origin, Outcome
+from waypost._protocol.versions import V1, Build
 
 PEER_VERSION: Final = 1
 PEER_BYTES_MAX: Final = 96 << 20
@@ -81,6 +82,7 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The receiver ignores the transmitted value and computes the hash from the key in the TLS
     handshake instead.
     """
+    build: Build = Build()
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -117,6 +119,8 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The addresses are sent separately because the configuration of a single-node cluster may not
     include an address.
     """
+    max_cluster_version: int = V1
+    """The highest cluster version that the node supports. Only a node without a cluster sets it."""
 
 
 class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -41,6 +41,7 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
+from waypost._protocol.versions import Build
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.engine.etcd.expirer import Expirer
 from waypost._server.engine.etcd.layout import ballot_in, keys_of
@@ -135,6 +136,10 @@ class EtcdEpoch:
     @property
     def live_nodes(self) -> dict[str, str]:
         return self.node_leases.alive
+
+    @property
+    def builds(self) -> dict[str, Build]:
+        return self.node_leases.builds
 
     def start(self, engine: MemberEngine) -> None:
         """Join the epoch in the background, retrying until etcd is available."""

@@ -13,6 +13,7 @@ another registry, an old test or a forced epoch.
     P/snap/<ulid>/k   a snapshot of a later state, in chunks
     P/snaphead        the current snapshot and the last entry that it covers
     P/alive/<node>    a leased key for each live node
+    P/build/<node>    the build that the node runs, under the same lease
     P/expirer         a leased key held by the node that expires the sessions of lost nodes
 
 The index of an entry is ``s + version(P/head) - 1``. Creating the log writes the head once, which
@@ -73,6 +74,8 @@ class Keys:
         self.snaphead = p + b"/snaphead"
         self.alive = p + b"/alive/"
         self.alive_end = p + b"/alive0"
+        self.build = p + b"/build/"
+        self.build_end = p + b"/build0"
         self.expirer = p + b"/expirer"
         self._owner = p + b"/owner/"
 

@@ -13,9 +13,13 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
+from waypost._protocol.versions import Build
 from waypost._server.engine.etcd.layout import Keys
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
+from waypost._server.registry.cluster_version import own_build
 from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
@@ -63,6 +67,7 @@ class NodeLeases:
         self._tasks: list[asyncio.Task[None]] = []
         self.alive: dict[str, str] = {node: address}
         """The native API address of each live node, by name."""
+        self._reported: dict[str, Build] = {}
         self.lost_ns: dict[str, int] = {}
         """The time at which each node's liveness key disappeared from etcd, by node name."""
         self._on_change = on_change
@@ -71,6 +76,16 @@ class NodeLeases:
 
         The node that holds the key is responsible for expiring the sessions of failed nodes.
         """
+
+    @property
+    def builds(self) -> dict[str, Build]:
+        """The build of each live node, by name."""
+        return {name: self._reported.get(name, Build()) for name in self.alive}
+
+    async def any_is_alive(self) -> bool:
+        """Return True if etcd has a liveness key. Unlike ``alive``, this works before ``start``."""
+        response = await self._client.snapshot_of([rpc.get(self._keys.alive, self._keys.alive_end)])
+        return bool(response.ranges[0].kvs)
 
     async def start(self) -> None:
         """Register this node as alive, retrying on errors, and start watching the other nodes."""
@@ -118,7 +133,9 @@ class NodeLeases:
         lease = await self._client.grant(LEASE_S)
         address = self._address.encode()
         living = rpc.put(self._keys.living(self._node), address, lease=lease)
-        await self._client.txn([], [living])
+        key = self._keys.build + self._node.encode()
+        build = rpc.put(key, msgspec.json.encode(own_build()), lease=lease)
+        await self._client.txn([], [build, living])
         self._lease = lease
 
     async def _follow(self) -> None:
@@ -135,9 +152,16 @@ class NodeLeases:
         """Read the live nodes and the expirer key, then watch them until an error occurs."""
         keys = self._keys
         response = await self._client.snapshot_of(
-            [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.expirer)]
+            [
+                rpc.get(keys.alive, keys.alive_end),
+                rpc.get(keys.build, keys.build_end),
+                rpc.get(keys.expirer),
+            ]
         )
-        living, expirer = response.ranges
+        living, builds, expirer = response.ranges
+        self._reported.clear()
+        for kv in builds.kvs:
+            self._note_build(kv)
         known = set(self.alive)
         for kv in living.kvs:
             known.discard(self._mark_alive(kv))
@@ -151,7 +175,7 @@ class NodeLeases:
             # the response may have been lost.
             self.guard = (keys.expirer, expirer.one.create_revision)
         start = response.header.revision + 1
-        # Watch the liveness keys and the expirer key as a single key range. That range also
+        # Watch the liveness, build and expirer keys as a single key range. That range also
         # contains the keys of the initial state, but those are only written before any node joins.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for update in self._client.watch(request):
@@ -162,6 +186,8 @@ class NodeLeases:
                     else:
                         self._mark_alive(event.kv)
                     self._on_change()
+                elif event.kv.key.startswith(keys.build):
+                    self._note_build(event.kv)
                 elif event.kv.key == keys.expirer and event.is_delete:
                     await self._apply_for_expirer()
 
@@ -170,6 +196,13 @@ class NodeLeases:
         self.alive[name] = kv.value.decode(errors="replace")
         self.lost_ns.pop(name, None)
         return name
+
+    def _note_build(self, kv: rpc.KeyValue) -> None:
+        name = kv.key.removeprefix(self._keys.build).decode()
+        try:
+            self._reported[name] = msgspec.json.decode(kv.value, type=Build)
+        except msgspec.MsgspecError:  # A deleted key has an empty value.
+            self._reported.pop(name, None)
 
     def _mark_lost(self, name: str) -> None:
         if self.alive.pop(name, None) is not None:

@@ -353,9 +353,16 @@ class NodeRegistry:
         return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
 
     async def cluster(self, request: ClusterRequest) -> ClusterState:
-        """Handle a request to list or change the members of the cluster."""
+        """List or change the members of the cluster, or raise the cluster version."""
         require_request(wire.CLUSTER, "view or change cluster members")
-        peers = self._node.peers
+        node, peers = self._node, self._node.peers
+        if request.operation == "upgrade":
+            await node.barrier()
+            await node.cluster_version.upgrade(self.write)
+            # A node without peers can be upgraded too, so the response lists no members.
+            status, revision = node.engine.status, node.revision
+            engine = status.engine, status.epoch, status.released, status.leader
+            return ClusterState(node.name, node.cluster, *engine, revision, revision, [])
         if peers is None:
             raise Rejected(
                 "This node runs in memory, so other nodes cannot join it. Start it with --data-dir."

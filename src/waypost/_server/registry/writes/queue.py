@@ -10,10 +10,11 @@ is retried. A write with an unknown outcome is retried only if it has a deduplic
 Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
-from waypost._protocol.commands import Origin, commands_of
+from waypost._protocol.commands import SINCE_VERSION, Origin, commands_of
+from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import speedups
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.timers import Timers
@@ -22,7 +23,7 @@ from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
 from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
-from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
+from waypost.errors import Overloaded, Rejected, TimedOut, Unavailable, WaypostError
 
 RETRY_S: Final = 0.005
 """The delay before rejected writes are retried.
@@ -86,6 +87,10 @@ class WriteQueue:
         """
         if self.failure is not None:
             owner.failed(request_id, self.failure)
+            return
+        version = self._replica.catalog.version
+        if version < NEWEST and (error := _too_new(commands, version)):
+            owner.failed(request_id, error)
             return
         if self.leads:
             self._replica.offer(part, commands, owner, request_id, origin, protocol)
@@ -243,6 +248,17 @@ class WriteQueue:
         self.failure = error
         self._replica.refuse_all(error)
         self.forwarding.refuse_all(error)
+
+
+def _too_new(commands: Iterable[object], version: int) -> Rejected | None:
+    """Return an error if a command needs a higher cluster version, which older nodes may lack."""
+    needed = max((SINCE_VERSION.get(type(command), 0) for command in commands), default=0)
+    if needed <= version:
+        return None
+    return Rejected(
+        f"This operation needs cluster version {needed}, but the cluster uses version {version}. "
+        "Upgrade all nodes, then run 'waypost cluster upgrade'."
+    )
 
 
 def _no_connection(nid: int, kind: int, body: bytes) -> bool:  # noqa: ARG001

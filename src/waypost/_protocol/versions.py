@@ -1,0 +1,31 @@
+"""The cluster version, which selects the commands, rules and file formats that a cluster uses.
+
+All nodes must compute the same catalog from the same log, even while they run different builds.
+The log therefore stores one cluster version, and a node behaves as that version specifies even if
+it supports a newer one. An operator raises the version after all nodes have been upgraded, and
+until then any node can be downgraded. The design follows etcd's cluster version, except that the
+version is never raised automatically.
+
+A new command, a new snapshot format or a different result of an existing command needs a new
+version. ``docs/upgrades.md`` states the policy for users.
+"""
+
+from typing import Final
+
+import msgspec
+
+V1: Final = 1
+"""The version of a log that contains no ``RaiseVersion`` command."""
+V2: Final = 2
+"""Snapshots have format 8, which stores the cluster version."""
+NEWEST: Final = V2
+"""The highest cluster version that this build supports. New clusters start with this version."""
+
+
+class Build(msgspec.Struct, frozen=True, gc=False):
+    """The software that a node runs. The defaults describe a node that is too old to report it."""
+
+    version: str = "0.1.0"
+    """The release number and commit, such as ``0.1.0+g1a2b3c4d``."""
+    max_cluster_version: int = V1
+    """The highest cluster version that the node supports."""

@@ -1,0 +1,118 @@
+"""Track the builds of a cluster's nodes, and raise the cluster version when they all support it."""
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from waypost._protocol.commands import Command, Outcome, RaiseVersion, encode_part
+from waypost._protocol.exact_version import exact_version
+from waypost._protocol.versions import NEWEST, Build
+from waypost._protocol.wire import Outcomes
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.engine import Engine
+from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.registry.writes.queue import WriteQueue
+from waypost.errors import Rejected, WaypostError
+
+
+class VersionedNode(Protocol):
+    """The subset of the ``Node`` interface that ``ClusterVersion`` needs."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def catalog(self) -> Catalog: ...
+
+    @property
+    def engine(self) -> Engine: ...
+
+    @property
+    def peers(self) -> PeerNodes | None: ...
+
+    @property
+    def writes(self) -> WriteQueue: ...
+
+
+def own_build() -> Build:
+    """Return the build of this process."""
+    return Build(exact_version(), NEWEST)
+
+
+class ClusterVersion:
+    """One node's part in setting, raising and reporting the cluster version."""
+
+    def __init__(self, node: VersionedNode) -> None:
+        self._node = node
+        self._own = own_build()
+        self._initial = 0
+        """The initial version of a new cluster while it has yet to be proposed, and otherwise 0."""
+
+    def builds(self) -> dict[str, Build]:
+        """Return the build of this node and of every node that it is in contact with, by name."""
+        node = self._node
+        peers = {} if node.peers is None else node.peers.builds()
+        return dict(sorted({**node.engine.external_builds, **peers, node.name: self._own}.items()))
+
+    def initialize(self, version: int) -> None:
+        """Give a cluster that this node has created its first version, before any other write."""
+        self._initial = version
+        self.tick()
+
+    def tick(self) -> None:
+        """Propose the initial version, unless it is already committed or in flight."""
+        version, self._initial = self._initial, 0
+        if version > self._node.catalog.version:
+            commands: list[Command] = [RaiseVersion(version)]
+            self._node.writes.offer(encode_part(commands), commands, self, version)
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        """Do nothing, because the catalog now has the initial version."""
+
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
+        """Propose the initial version again on the next tick. The request id is the version."""
+        self._initial = request_id
+
+    async def upgrade(self, write: Callable[[list[Command]], Awaitable[Outcomes]]) -> None:
+        """Raise the cluster version to the highest version that this node supports.
+
+        Raises:
+            Rejected: A member is unreachable, or a node does not support that version.
+        """
+        if self._node.catalog.version == NEWEST:
+            return
+        if absent := self._absent():
+            raise Rejected(
+                f"The cluster version cannot be raised while {', '.join(absent)} cannot be "
+                "reached. Start or remove the missing members, then try again."
+            )
+        if outdated := self._outdated():
+            raise Rejected(
+                f"Cluster version {NEWEST} is not supported by {', '.join(outdated)}. Upgrade "
+                "Waypost on these nodes, then try again."
+            )
+        unwrap((await write([RaiseVersion(NEWEST)])).outcomes[0])
+
+    def warnings(self) -> list[str]:
+        """Describe an upgrade that has been started but not finished."""
+        builds, version = self.builds(), self._node.catalog.version
+        warning = ""
+        if len({build.version for build in builds.values()}) > 1:
+            listed = ", ".join(f"{name} runs {build.version}" for name, build in builds.items())
+            warning = f"The nodes run different builds ({listed}). Finish or roll back the upgrade."
+        elif version < NEWEST and not self._absent() and not self._outdated():
+            warning = (
+                f"All nodes support cluster version {NEWEST}, but the cluster still uses version "
+                f"{version}. Run 'waypost cluster upgrade' once you no longer need to roll back."
+            )
+        return [warning] if warning else []
+
+    def _absent(self) -> list[str]:
+        return sorted(set(self._node.engine.status.members) - set(self.builds()))
+
+    def _outdated(self) -> list[str]:
+        return [
+            f"{name} ({build.version})"
+            for name, build in self.builds().items()
+            if build.max_cluster_version < NEWEST
+        ]
