@@ -18,7 +18,12 @@ V1: Final = 1
 """The version of a log that contains no ``RaiseVersion`` command."""
 V2: Final = 2
 """Snapshots have format 8, which stores the cluster version."""
-NEWEST: Final = V2
+V3: Final = 3
+"""The version that isolates identities from each other and bounds the state that they can create.
+
+Its rules are:
+"""
+NEWEST: Final = V3
 """The highest cluster version that this build supports. New clusters start with this version."""
 
 
