@@ -10,12 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.probes.servers import Conduct, Target, floods, hangs, ok, responds_with, target
 
-from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check, validate_check
+from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.probes import grpc_probe, http_probe
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
-from waypost._server.transport.allowed_addresses import AllowedAddresses
+from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.dialer import Dialer
+from waypost._server.transport.host_names import HostNames
 
 
 async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) -> ProbeResult:
@@ -114,12 +115,74 @@ async def test_method_after_a_redirect_follows_rfc_9110(code: int, method: str, 
 
 
 async def test_another_host_gets_no_credentials_of_the_first() -> None:
-    headers = {"Authorization": "Bearer t", "Host": "shop.example", "X-Kind": "probe"}
+    headers = {"Authorization": "Bearer t", "Host": "shop.example", "X-Api-Key": "k-1"}
+    fields = {"headers": headers | {"Accept": "text/plain"}, "method": "POST", "body": "k-2"}
     for place, has_them in (("/well", True), ("http://localhost:{}/well", False)):
-        _, requests = await redirected({"health": f"302 {place}", "well": "200"}, headers=headers)
-        assert b"x-kind: probe" in requests[1]
-        assert (b"Bearer t" in requests[1]) is has_them
-        assert (b"shop.example" in requests[1]) is has_them
+        _, requests = await redirected({"health": f"307 {place}", "well": "200"}, **fields)
+        assert b"accept: text/plain" in requests[1]
+        for secret in (b"Bearer t", b"shop.example", b"k-1", b"content-length: 3"):
+            assert (secret in requests[1]) is has_them
+
+
+async def test_another_port_gets_no_credentials() -> None:
+    async with target(hangs) as other:
+        other.conduct = moved(other, well="200")
+        responses = {"health": f"302 http://127.0.0.1:{other.port}/well"}
+        found, _ = await redirected(responses, headers={"Authorization": "Bearer t"})
+
+    assert found.status == "passing"
+    assert b"Bearer t" not in other.requests[0]
+
+
+@pytest.mark.parametrize("place", ["http://[/", "http://127.0.0.1:x/"])
+async def test_malformed_redirect_is_not_followed(place: str) -> None:
+    found, requests = await redirected({"health": f"302 {place}"})
+
+    assert (found.status, len(requests)) == ("critical", 1)
+    assert "302 X Location: " in found.output
+
+
+@pytest.mark.parametrize("registered_from", [ANYWHERE, "127.0.0.9"], ids=["admin", "local client"])
+async def test_redirect_does_not_inherit_the_rights_of_the_registrant(registered_from: str) -> None:
+    dialer = Dialer(AllowedAddresses(own_host="127.0.0.9"))
+
+    for host, status in (("127.0.0.1", "passing"), ("127.0.0.2", "critical")):
+        responses = {"health": f"302 http://{host}:{{}}/well", "well": "200"}
+        found, _ = await redirected(responses, dialer, registered_from=registered_from)
+        assert found.status == status
+    assert "may not connect to 127.0.0.2 for a redirect from 127.0.0.1" in found.output
+
+
+class ScriptedNames(HostNames):
+    """Resolves ``shop.invalid`` to the next of the given addresses."""
+
+    def __init__(self, *addresses: str) -> None:
+        super().__init__()
+        self._next = iter(addresses)
+
+    async def resolve(self, host: str) -> list[str]:
+        return [next(self._next)] if host == "shop.invalid" else await super().resolve(host)
+
+
+async def test_name_is_resolved_once_per_probe() -> None:
+    dialer = Dialer()
+    dialer._names = ScriptedNames("127.0.0.1", "127.0.0.2")
+    async with target(hangs) as there:
+        there.conduct = moved(there, health="302 /well", well="200")
+        check = Check("c", kind="http", target=f"http://shop.invalid:{there.port}/health")
+
+        assert (await Probes(dialer).probe(check)).status == "passing"
+
+
+@pytest.mark.parametrize("kind", DIALLED_KINDS)
+async def test_admin_check_does_not_follow_a_name_to_loopback(kind: Any) -> None:
+    dialer = Dialer(AllowedAddresses(own_host="127.0.0.9"))
+    dialer._names = ScriptedNames("127.0.0.1")
+    for host, is_forbidden in (("shop.invalid", True), ("localhost", False), ("127.0.0.1", False)):
+        address = f"http://{host}:1/" if kind == "http" else f"{host}:1"
+        check = Check("c", kind=kind, target=address, registered_from=ANYWHERE)
+
+        assert (await Probes(dialer).probe(check)).is_forbidden is is_forbidden
 
 
 async def test_the_body_is_shown_up_to_four_kib() -> None:

@@ -11,7 +11,7 @@ A response never uses more memory than ``HEAD_BYTES_MAX`` plus the truncated bod
 import re
 from base64 import b64encode
 from typing import Final
-from urllib.parse import quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
 
 import httptools
 from msgspec import structs
@@ -44,7 +44,13 @@ endless chunk extensions or trailers.
 """
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
-_CREDENTIALS: Final = frozenset(("authorization", "cookie", "proxy-authorization"))
+_PUBLIC_HEADERS: Final = frozenset(
+    ("accept", "content-type", "user-agent", "mcp-method", "mcp-protocol-version", "a2a-version")
+)
+"""The headers of a check that are also sent to another origin after a redirect.
+
+Any other header may hold a credential, as ``X-Api-Key`` does.
+"""
 _IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
 _RESULT_EVENT: Final = re.compile(rb'^data:(?=.*"result").*\n\r?\n', re.MULTILINE)
 _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
@@ -204,13 +210,21 @@ class HttpResponseReader:
 
 def _redirected(check: Check, code: int, location: str) -> Check | None:
     """Return a check for the redirect's target URL (RFC 9110, 15.4), or None if it is invalid."""
-    target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
-    before, after = urlsplit(check.target), urlsplit(target)
-    left_behind = {"host"} if urlsplit(location).netloc else set[str]()
-    if before.hostname != after.hostname or (before.scheme, after.scheme) == ("https", "http"):
-        left_behind |= _CREDENTIALS
-    headers = {k: v for k, v in check.headers.items() if k.lower() not in left_behind}
-    found = structs.replace(check, target=target, headers=headers)
+    try:
+        target = urldefrag(urljoin(check.target, quote(location, _IN_URLS))).url
+        before, after = urlsplit(check.target), urlsplit(target)
+        is_trusted, is_absolute = _is_same_server(before, after), bool(urlsplit(location).netloc)
+    except ValueError:
+        return None
+    headers = {
+        name: value
+        for name, value in check.headers.items()
+        if (is_trusted or name.lower() in _PUBLIC_HEADERS)
+        and not (is_absolute and name.lower() == "host")
+    }
+    # A custom body may hold credentials too, but an MCP or A2A probe cannot work without its body.
+    body = check.body if is_trusted or protocol_of(check) else ""
+    found = structs.replace(check, target=target, headers=headers, body=body)
     if before.hostname != after.hostname:
         found = structs.replace(found, tls_server_name="")
     if code not in _SAME_METHOD and check.method != "HEAD":
@@ -220,3 +234,12 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
     except Invalid:
         return None
     return found
+
+
+def _is_same_server(before: SplitResult, after: SplitResult) -> bool:
+    """Return True if a redirect keeps the origin, or only upgrades it from HTTP to HTTPS."""
+    old, new = (
+        (url.scheme, url.port or (443 if url.scheme == "https" else 80)) for url in (before, after)
+    )
+    is_upgrade = (old, new) == (("http", 80), ("https", 443))
+    return before.hostname == after.hostname and (old == new or is_upgrade)

@@ -12,6 +12,8 @@ import ssl
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+import msgspec
+
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import split_host_port
 from waypost._server.probes import grpc_probe, http_probe
@@ -36,6 +38,13 @@ class ResponseReader(Protocol):
     def end(self) -> ProbeResult:
         """Return the result after the target has closed the connection."""
         ...
+
+
+class _Responder(msgspec.Struct):
+    """The server that received the latest request of a probe."""
+
+    host: str = ""
+    address: str = ""
 
 
 class Probes:
@@ -81,9 +90,9 @@ class Probes:
 
     async def _follow(self, check: Check) -> ProbeResult:
         """Probe the target and follow any redirects."""
-        next_check = check
+        next_check, responder = check, _Responder()
         for _ in range(REDIRECTS_MAX + 1):
-            found = await self._probe(next_check)
+            found = await self._probe(next_check, responder)
             if found.elsewhere is None:
                 return found
             next_check = found.elsewhere
@@ -91,13 +100,22 @@ class Probes:
             "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times."
         )
 
-    async def _probe(self, check: Check) -> ProbeResult:
+    async def _probe(self, check: Check, responder: _Responder) -> ProbeResult:
+        """Send one request. ``responder`` is the previous server, and is set to the new one."""
         host, port, is_tls = where(check)
         context = await self._contexts.of(check) if is_tls else None
+
+        async def talk(address: str) -> ProbeResult:
+            responder.host, responder.address = host, address
+            return await _exchange(check, address, port, check.tls_server_name or host, context)
+
+        # Resolve each name only once per probe. A second lookup could return another server, which
+        # would then receive the credentials that are meant for the first one.
         return await self._dialer.dial(
-            host,
+            responder.address if host == responder.host else host,
             check.registered_from,
-            lambda address: _exchange(check, address, port, check.tls_server_name or host, context),
+            talk,
+            redirected_by=responder.address,
         )
 
 

@@ -1,7 +1,9 @@
 """Connect to registered addresses for health checks and reachability tests.
 
 A host name is resolved once, its addresses are checked against ``allowed_addresses``, and the
-connection uses one of the checked addresses. This prevents DNS rebinding attacks.
+connection uses one of the checked addresses. This prevents DNS rebinding attacks. The owner of a
+name can change its addresses at any time, so even an admin's check does not follow an arbitrary
+name to this node's loopback interface.
 
 The number of connections per address is limited, so that many checks with the same target cannot
 flood it. Loopback is exempt, because local programs could only flood their own machine.
@@ -53,7 +55,12 @@ class Dialer:
         """The number of open or recent connections per address. See ``COUNTED_S``."""
 
     async def dial(
-        self, host: str, registered_from: str, talk: Callable[[str], Awaitable[_T]]
+        self,
+        host: str,
+        registered_from: str,
+        talk: Callable[[str], Awaitable[_T]],
+        *,
+        redirected_by: str = "",
     ) -> _T:
         """Call ``talk`` with each allowed address of a host until one call succeeds.
 
@@ -61,12 +68,15 @@ class Dialer:
             host: The host name or IP address to connect to.
             registered_from: The host that sent the registration, or "" if unknown.
             talk: A function that connects to an IP address and returns the result.
+            redirected_by: The IP address of the server that named ``host`` in a redirect. That
+                server did not send the registration, so it may name only itself and the addresses
+                that are allowed for every client.
 
         Raises:
             NotDialled: No address is allowed, or the connection limit is reached.
             OSError: The name lookup failed, or ``talk`` failed for every address.
         """
-        addresses = await self._allowed_addresses(host, registered_from)
+        addresses = await self._allowed_addresses(host, registered_from, redirected_by)
         for address in addresses:
             try:
                 return await self._counting(address, talk)
@@ -75,12 +85,17 @@ class Dialer:
                     raise
         raise AssertionError("The last address must return a result or raise an error.")
 
-    async def _allowed_addresses(self, host: str, registered_from: str) -> list[str]:
+    async def _allowed_addresses(
+        self, host: str, registered_from: str, redirected_by: str
+    ) -> list[str]:
         addresses = await self._names.resolve(host)
         verdicts = {address: self.allowed.judge(address) for address in addresses}
         theirs: set[Address | None] = set()
-        if registered_from == ANYWHERE:
-            theirs = set(map(read_address, addresses))
+        if redirected_by:
+            theirs = {read_address(redirected_by)}
+        elif registered_from == ANYWHERE:
+            is_here = self._names_this_machine(host)
+            theirs = {read_address(each) for each in addresses if is_here or not is_loopback(each)}
         elif "registrant" in verdicts.values():
             theirs = await self._addresses_of(registered_from)
             if self.allowed.is_own(registered_from):
@@ -94,13 +109,22 @@ class Dialer:
             return found
         # Do not reword the text after the colon, because ``health_checks._FINDINGS`` matches it.
         refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
-        if "registrant" in verdicts.values():
-            raise NotDialled(
-                f"{refused} for a registration from {registered_from or 'an unknown host'}. "
-                "Register from that address, or start the nodes with --check-allow "
-                f"{addresses[0]}."
-            )
-        raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
+        if "registrant" not in verdicts.values():
+            raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
+        cause = f"a registration from {registered_from or 'an unknown host'}. Register from"
+        if redirected_by:
+            cause = f"a redirect from {redirected_by}. Point the check at"
+        elif registered_from == ANYWHERE:
+            cause = f"the name {host}. Point the check at"
+        raise NotDialled(
+            f"{refused} for {cause} that address, or start the nodes with --check-allow "
+            f"{addresses[0]}."
+        )
+
+    def _names_this_machine(self, host: str) -> bool:
+        """Return True if a host refers to this machine regardless of any DNS record."""
+        names = "localhost", socket.gethostname().lower()
+        return is_loopback(host) or host.lower() in names or self.allowed.is_own(host)
 
     async def _addresses_of(self, registered_from: str) -> set[Address | None]:
         """Return the IP addresses of the host that sent a registration.
