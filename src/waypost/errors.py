@@ -33,6 +33,8 @@ caught by ``assert`` statements, which stay enabled in production.
 from collections.abc import Iterable
 from typing import ClassVar
 
+from waypost._limits import MESSAGE_CHARS_MAX, TEXT_CHARS_MAX
+
 __all__ = [
     "CorruptData",
     "CutOff",
@@ -73,8 +75,8 @@ class WaypostError(Exception):
     retryable: ClassVar[bool] = False
 
     def __init__(self, message: str) -> None:
-        super().__init__(message)
-        self.message = message
+        self.message = shortened(message)
+        super().__init__(self.message)
 
 
 class Invalid(WaypostError):
@@ -88,7 +90,7 @@ class Invalid(WaypostError):
 
     def __init__(self, message: str, *, field: str = "") -> None:
         super().__init__(message)
-        self.field = field
+        self.field = shortened(field, TEXT_CHARS_MAX)
 
 
 class Rejected(WaypostError):
@@ -255,6 +257,17 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
     )
 }
 """The error classes that can be sent to clients, keyed by error code."""
+
+
+def shortened(text: str, chars_max: int = MESSAGE_CHARS_MAX) -> str:
+    """Replace the middle of a text with "..." if the text is longer than ``chars_max``.
+
+    Both ends are preserved, because a message starts with the problem and ends with the fix.
+    """
+    if len(text) <= chars_max:
+        return text
+    half = (chars_max - 3) // 2
+    return f"{text[:half]}...{text[-half:]}"
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:

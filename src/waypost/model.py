@@ -9,9 +9,8 @@ as they were registered, so ``Orders`` and ``orders`` are the same service. A na
 without control characters, but only DNS labels work with every API. A name may have a namespace, as
 in ``team-a/orders``, which can also be written in DNS order as ``orders.team-a``.
 
-This module performs no I/O and reads no clock. It defines the limits on instances.
-``validate_instance`` enforces them when an instance enters the registry, and later code relies on
-that.
+This module performs no I/O and reads no clock. ``validate_instance`` enforces the limits on an
+instance when it enters the registry, and later code relies on that.
 """
 
 import re
@@ -20,6 +19,24 @@ from typing import Literal, NewType
 
 import msgspec
 
+from waypost._limits import (
+    HOST_CHARS_MAX,
+    ID_CHARS_MAX,
+    META_PAIRS_MAX,
+    META_VALUE_CHARS_MAX,
+    NACOS_META_CHARS_MAX,
+    NOTES_CHARS_MAX,
+    NUMBER_MAX,
+    PORTS_MAX,
+    SERVICE_CHARS_MAX,
+    TAGS_CHARS_MAX,
+    TAGS_MAX,
+    TEXT_CHARS_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    WEIGHT_MAX,
+    WHY_CHARS_MAX,
+)
 from waypost.errors import Invalid
 
 __all__ = [
@@ -66,26 +83,10 @@ ChangeKind = Literal["up", "changed", "down"]
 Source = Literal["leader", "follower", "cache", "disk"]
 """The origin of a result: a registry node, or the client's in-memory or on-disk cache."""
 
-ID_CHARS_MAX = 128
-"""The maximum length of an instance id.
-
-The limit leaves room for generated ids, which include the service name and the host name.
-"""
-HOST_CHARS_MAX = 253
-"""The maximum length of a host name. DNS has the same limit (RFC 1035)."""
-TEXT_CHARS_MAX = 253
-"""The maximum length of a zone, version, node name or metadata key.
-
-The limit is high enough that any DNS name can be used as a value.
-"""
-META_PAIRS_MAX = 64
-"""The maximum number of metadata pairs per instance. Consul has the same limit."""
-META_VALUE_CHARS_MAX = 512
-"""The maximum length of a metadata value. Consul has the same limit."""
 NOTES_KEY = "consul"
 """The ``meta`` key that stores Consul fields that have no equivalent in ``Instance``.
 
-The size limits for metadata do not apply to this key.
+This key does not count as a metadata pair, and its value may be longer than other values.
 """
 NACOS_NAME_KEY = "nacos.service"
 """The ``meta`` key that stores the Nacos service name.
@@ -94,11 +95,6 @@ If an instance has this key, only the total size of its metadata is limited.
 """
 NACOS_ALIAS_KEY = "nacos.alias"
 """The ``meta`` key for a second service name under which Nacos clients find the instance."""
-NACOS_META_CHARS_MAX = META_PAIRS_MAX * META_VALUE_CHARS_MAX
-"""The maximum total metadata size of an instance that was registered through the Nacos API.
-
-The limit equals the total size of the metadata values that are allowed for a regular instance.
-"""
 SITE_KEY = "waypost-site"
 """The ``meta`` key that holds the site name of an instance from another site."""
 AS_OF_KEY = "waypost-site-as-of"
@@ -108,23 +104,6 @@ Its value is the Unix time of the last contact with the site, in milliseconds.
 """
 AT_SITE = "\0"
 """The separator that joins a service name and a site name. Service names cannot contain it."""
-WEIGHT_MAX = 65_535
-"""The maximum weight of an instance. Weights must fit in the 16-bit field of a DNS SRV record."""
-WHY_CHARS_MAX = 512
-"""The maximum length of the text that explains an instance's health state.
-
-The text is sent to every watcher, so the limit is low.
-"""
-TTL_MS_MIN = 500
-"""The shortest allowed TTL.
-
-With a shorter TTL, a brief pause or a lost packet could cause an instance to be evicted.
-"""
-TTL_MS_MAX = 24 * 3600 * 1000
-"""The longest allowed TTL.
-
-To keep an instance registered for longer without contact, register it as permanent.
-"""
 TTL_MS_DEFAULT = 10_000
 """The default TTL of an instance's lease.
 
@@ -135,11 +114,6 @@ GRACE_MS_DEFAULT = 2_000
 """The default grace period, which is how long a session survives after its connection breaks.
 
 The period gives the client enough time to reconnect to another node.
-"""
-INSTANCES_PER_SERVICE_MAX = 100_000
-"""The maximum number of instances per service.
-
-The limit protects the registry from a faulty provider that keeps registering new instances.
 """
 NO_PORT = 1
 """The placeholder port for an instance that was registered without a port.
@@ -445,6 +419,12 @@ def validate_instance(instance: Instance) -> Instance:
             f"{_quoted(service)}. Omit the name.",
             field="name",
         )
+    if len(service) > SERVICE_CHARS_MAX:
+        raise Invalid(
+            f"The service name has {len(service)} characters, but the limit is "
+            f"{SERVICE_CHARS_MAX}. Use a shorter name.",
+            field="service",
+        )
     if _match_id(instance.id) is None:
         validate_instance_id(instance.id)
     if instance.host not in _valid_hosts:
@@ -466,19 +446,41 @@ def validate_instance(instance: Instance) -> Instance:
         _validate_text("zone", instance.zone)
     if instance.version not in _valid_texts:
         _validate_text("version", instance.version)
+    if instance.tags:
+        _validate_tags(instance.tags)
     if instance.meta:
         _validate_meta(instance.meta)
     if instance.ports:
         _validate_ports(instance.ports)
     if instance.node not in _valid_texts:
         _validate_text("node", instance.node)
-    if instance.incarnation < 0:
+    if not 0 <= instance.incarnation <= NUMBER_MAX:
         raise Invalid(
-            f"The incarnation must not be negative, but is {instance.incarnation}. Omit it to get "
-            "a new incarnation.",
+            f"The incarnation {instance.incarnation} is out of range. Omit it to get a new one.",
             field="incarnation",
         )
     return instance
+
+
+def validate_query(query: Query) -> None:
+    """Raise ``Invalid`` if a query has more or longer conditions than any instance can meet."""
+    _validate_tags(query.tags)
+    for field, size, limit in (
+        ("zone", len(query.zone), TEXT_CHARS_MAX),
+        ("version", len(query.version), TEXT_CHARS_MAX),
+        ("meta", sum(map(len, (*query.meta, *query.meta.values()))), 2 * NACOS_META_CHARS_MAX),
+    ):
+        if size > limit:
+            raise Invalid(
+                f"The query's {field} has {size} characters, but the limit is {limit}. Shorten it.",
+                field=field,
+            )
+    if len(query.meta) > META_PAIRS_MAX:
+        raise Invalid(
+            f"The query has {len(query.meta)} metadata pairs, but the limit is {META_PAIRS_MAX}. "
+            "Filter by fewer pairs.",
+            field="meta",
+        )
 
 
 def validate_ttl(ttl_ms: float) -> None:
@@ -512,6 +514,15 @@ def _validate_text(field: str, text: str) -> None:
     _remember(_valid_texts, text)
 
 
+def _validate_tags(tags: tuple[str, ...]) -> None:
+    if len(tags) > TAGS_MAX or len("".join(tags)) > TAGS_CHARS_MAX:
+        raise Invalid(
+            f"There are {len(tags)} tags with {sum(map(len, tags))} characters, but the limits "
+            f"are {TAGS_MAX} tags and {TAGS_CHARS_MAX} characters. Use fewer or shorter tags.",
+            field="tags",
+        )
+
+
 def _validate_meta(meta: Mapping[str, str]) -> None:
     if NACOS_NAME_KEY in meta:
         _validate_nacos_meta(meta)
@@ -525,10 +536,11 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
     for key, value in meta.items():
         if key not in _valid_keys:
             _validate_meta_key(key)
-        if len(value) > META_VALUE_CHARS_MAX and key != NOTES_KEY:
+        limit = NOTES_CHARS_MAX if key == NOTES_KEY else META_VALUE_CHARS_MAX
+        if len(value) > limit:
             raise Invalid(
                 f"The metadata value for {_quoted(key)} has {len(value)} characters, but the "
-                f"limit is {META_VALUE_CHARS_MAX}. Use a shorter value.",
+                f"limit is {limit}. Use a shorter value.",
                 field="meta",
             )
 
@@ -558,11 +570,16 @@ def _validate_meta_key(key: str) -> None:
 
 
 def _validate_ports(ports: Mapping[str, int]) -> None:
+    if len(ports) > PORTS_MAX:
+        raise Invalid(
+            f"There are {len(ports)} named ports, but the limit is {PORTS_MAX}. Use fewer ports.",
+            field="ports",
+        )
     for name, port in ports.items():
-        if not name or not 1 <= port <= 65_535:
+        if not 1 <= len(name) <= TEXT_CHARS_MAX or not 1 <= port <= 65_535:
             raise Invalid(
-                f"The named port {_quoted(name)}={port} is invalid. Use a non-empty name and a "
-                "port between 1 and 65535.",
+                f"The named port {_quoted(name)}={port} is invalid. Use a name of 1 to "
+                f"{TEXT_CHARS_MAX} characters and a port between 1 and 65535.",
                 field="ports",
             )
 

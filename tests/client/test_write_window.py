@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._client.write_sender import WriteBatch, WriteWindow
-from waypost._protocol import wire
+from waypost._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 from waypost._protocol.commands import Command, Detach, LogBatch, Origin, Refused
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.apply import apply_entry
@@ -57,11 +57,11 @@ def test_oversized_batch_is_split_into_several_frames() -> None:
     batches = made.take()
 
     assert [len(batch.tags) for batch in batches] == [3, 1]
-    assert all(len(batch.body) <= wire.REQUEST_BYTES_MAX for batch in batches)
+    assert all(len(batch.body) <= REQUEST_BYTES_MAX for batch in batches)
 
     put(made, 5000)
     sizes = [len(batch.tags) for batch in made.take()]
-    assert sizes == [wire.COMMANDS_PER_WRITE_MAX, 5000 - wire.COMMANDS_PER_WRITE_MAX]
+    assert sizes == [COMMANDS_PER_WRITE_MAX, 5000 - COMMANDS_PER_WRITE_MAX]
 
 
 def test_while_the_window_is_full_what_comes_waits_and_then_travels_together() -> None:

@@ -16,7 +16,7 @@ from tests.docs.runner import blocks_of
 from tests.server.api.native.test_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.server.api.native.world import opened
 
-from waypost import errors, model
+from waypost import _limits, errors, model
 from waypost._protocol import commands, health_checks, wire
 from waypost._protocol.frames import encode_frame
 from waypost._server.api.native import connection, handler
@@ -143,7 +143,7 @@ def test_every_error_that_travels_is_told_and_whether_to_ask_again() -> None:
 def test_every_limit_is_what_the_code_has() -> None:
     documented = {cells[0]: int(cells[1]) for cells in rows(section("Limits"))}
     known: dict[str, Any] = {}
-    for module in (health_checks, connection, handler, model, deduplication, wire):
+    for module in (health_checks, connection, handler, model, deduplication, wire, _limits):
         known |= vars(module)
 
     assert documented == {name: known[name] for name in documented}
@@ -151,7 +151,7 @@ def test_every_limit_is_what_the_code_has() -> None:
     assert named <= set(documented), "every limit that the page names is in its table"
     ours = {
         name
-        for name in {*vars(wire), *vars(model), *vars(health_checks)}
+        for name in {*vars(_limits), *vars(wire), *vars(model), *vars(health_checks)}
         if name.endswith(("_MAX", "_MIN"))
     }
     assert ours <= set(documented), "every limit of the code is in the table"

@@ -17,6 +17,7 @@ import msgspec
 from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
+from waypost._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Outcome
 from waypost._protocol.wire import WRITES_PER_CLIENT
@@ -134,9 +135,9 @@ class WriteWindow(Generic[_T]):
 def _end_of_batch(waiting: list[tuple[bytes, _T]], start: int) -> int:
     size = _HEAD_BYTES
     end = start
-    while end < min(len(waiting), start + wire.COMMANDS_PER_WRITE_MAX):
+    while end < min(len(waiting), start + COMMANDS_PER_WRITE_MAX):
         size += len(waiting[end][0])
-        if size > wire.REQUEST_BYTES_MAX and end > start:
+        if size > REQUEST_BYTES_MAX and end > start:
             break
         end += 1
     return end

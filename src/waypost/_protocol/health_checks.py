@@ -8,8 +8,8 @@ instance or to a node, which here means the machine or agent that instances run 
 The health of an instance is the worst of its declared health and its check results (see ``worst``).
 A drained instance stays ``draining``.
 
-This module uses no clock and performs no I/O. It defines all limits, and code that runs after
-``validate_check`` or ``validate_node`` does not check them again. Script checks are restricted. A
+This module uses no clock and performs no I/O. Code that runs after ``validate_check`` or
+``validate_node`` does not check the same limits again. Script checks are restricted. A
 node runs them only if it was started with ``--check-scripts``, and accepts them only from local
 programs through the Consul API.
 """
@@ -20,11 +20,27 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._limits import (
+    ARGS_MAX,
+    BODY_CHARS_MAX,
+    CHECK_TTL_MS_MAX,
+    CHECK_TTL_MS_MIN,
+    CHECKS_PER_OWNER_MAX,
+    DEREGISTER_AFTER_MS_MAX,
+    HEADER_CHARS_MAX,
+    HEADERS_MAX,
+    IN_A_ROW_MAX,
+    INTERVAL_MS_MAX,
+    INTERVAL_MS_MIN,
+    META_PAIRS_MAX,
+    META_VALUE_CHARS_MAX,
+    NODE_CHARS_MAX,
+    OUTPUT_BYTES_MAX,
+    TARGET_CHARS_MAX,
+)
 from waypost._protocol.host_port import parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
-    META_PAIRS_MAX,
-    META_VALUE_CHARS_MAX,
     Health,
     InstanceId,
     Revision,
@@ -46,73 +62,13 @@ CheckKey = tuple[ServiceName, InstanceId, NodeName, str]
 Either the service and the instance id are empty, or the node is empty.
 """
 
-CHECKS_PER_OWNER_MAX: Final = 64
-"""The maximum number of checks per instance or node.
-
-Computing an instance's health requires a scan of all its checks, so the limit keeps that scan fast.
-"""
-TARGET_CHARS_MAX: Final = 2_048
-"""The maximum length of a check target or script argument. This is the customary limit for URLs."""
-ARGS_MAX: Final = 64
-"""The maximum number of script arguments.
-
-Check definitions are stored in the replicated log, so their size must be bounded.
-"""
-OUTPUT_BYTES_MAX: Final = 4_096
-"""The maximum size of the stored check output. Consul uses the same limit by default."""
-BODY_CHARS_MAX: Final = 4_096
-"""The maximum length of a probe's request body.
-
-Every node stores a copy of the body, so the limit is low.
-"""
-HEADERS_MAX: Final = 32
-"""The maximum number of HTTP headers in a probe.
-
-Check definitions are stored in the replicated log, so their size must be bounded.
-"""
-HEADER_CHARS_MAX: Final = 8_192
-"""The maximum length of a header value. The limit leaves room for long access tokens."""
-INTERVAL_MS_MIN: Final = 1_000
-"""The shortest allowed probe interval.
-
-More frequent probes could overload the target. Consul has the same minimum.
-"""
 INTERVAL_MS_DEFAULT: Final = 10_000
 """The default probe interval.
 
 A shorter interval would detect failures sooner, but would put more load on the target.
 """
-INTERVAL_MS_MAX: Final = 24 * 3_600_000
-"""The longest allowed probe interval.
-
-An interval of more than a day usually means that the user specified the wrong time unit.
-"""
 TIMEOUT_MS_DEFAULT: Final = 10_000
 """The default probe timeout. Consul uses the same default for HTTP and TCP checks."""
-CHECK_TTL_MS_MIN: Final = 50
-"""The shortest allowed check TTL.
-
-With a shorter TTL, normal scheduling delays would be enough to make the check expire.
-"""
-CHECK_TTL_MS_MAX: Final = 3_650 * 24 * 3_600_000
-"""The longest check TTL, ten years.
-
-Clients can use such a large TTL for a check that should never expire.
-"""
-IN_A_ROW_MAX: Final = 100
-"""The maximum number of consecutive probe results that a check may require to change status.
-
-The limit applies to ``up_after`` and ``down_after``. With larger values, a check would almost never
-change its status.
-"""
-DEREGISTER_AFTER_MS_MAX: Final = CHECK_TTL_MS_MAX
-"""The longest allowed delay before a critical instance is deregistered.
-
-Ten years effectively means "never".
-"""
-NODE_CHARS_MAX: Final = 253
-"""The maximum length of a node name. Node names are usually host names, so the DNS limit applies.
-"""
 PROBE_HEADER: Final = "waypost-probe"
 """The header that is added to every HTTP health probe.
 

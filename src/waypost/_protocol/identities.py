@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
 from waypost.errors import Invalid, Unauthenticated
 from waypost.model import validate_service
@@ -27,16 +28,6 @@ CREDENTIALS_MAX: Final = 4
 """The maximum number of tokens per identity.
 
 An identity needs several tokens during a rotation, because the old tokens stay valid for a while.
-"""
-PATTERNS_MAX: Final = 256
-"""The maximum number of patterns in an identity's grants.
-
-Permission checks scan the patterns linearly, so the limit keeps those checks fast.
-"""
-_PATTERN_CHARS_MAX: Final = 512
-"""The maximum length of a pattern.
-
-Identities are stored in the log and in snapshots, so their size must be bounded.
 """
 ANYONE: Final = "anyone"
 """The identity of clients that send no token."""
@@ -204,9 +195,9 @@ def _canonical(
 
 
 def _checked(pattern: str) -> str:
-    if len(pattern) > _PATTERN_CHARS_MAX:
+    if len(pattern) > PATTERN_CHARS_MAX:
         raise Invalid(
-            f"The grant {pattern[:40]!r}... is longer than {_PATTERN_CHARS_MAX} characters. Use a "
+            f"The grant {pattern[:40]!r}... is longer than {PATTERN_CHARS_MAX} characters. Use a "
             "shorter name or a prefix followed by '*'.",
             field="grants",
         )

@@ -105,11 +105,6 @@ WEIGHTS: Final = 51
 WHICH: Final = 52
 """The frame kind with which a node requests a report of the client's next load-balancing pick."""
 
-REQUEST_BYTES_MAX: Final = 1 << 20
-"""The maximum size of a frame that a node accepts from a client.
-
-The limit bounds the memory that the node needs to buffer input from one connection.
-"""
 RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts.
 
@@ -122,32 +117,10 @@ Larger snapshots are split into several frames, so that each frame can be decode
 """
 CHECKS_PER_RESPONSE_MAX: Final = 1_000
 """The maximum number of health checks in one response. The limit keeps the response small."""
-COMMANDS_PER_WRITE_MAX: Final = 4096
-"""The maximum number of commands per write.
-
-Applying a write blocks the node's event loop, so a larger write would delay other clients.
-"""
 WATCHES_PER_CONNECTION_MAX: Final = 10_000
 """The maximum number of watches per connection.
 
 The limit prevents a single client from exhausting the node's memory.
-"""
-SESSION_CHARS_MAX: Final = 64
-"""The maximum length of a session id.
-
-The limit leaves room for a UUID. The id is stored with every instance, so longer ids would waste
-memory.
-"""
-CLIENT_CHARS_MAX: Final = 64
-"""The maximum length of a client id.
-
-The limit leaves room for a UUID. The id is stored with every write, so longer ids would bloat the
-log.
-"""
-DRAIN_MS_MAX: Final = 600_000
-"""The longest deadline that a drain request may specify.
-
-The limit prevents a node from waiting indefinitely for unresponsive watchers.
 """
 PING_MS: Final = 1_000
 """The keep-alive interval. A client sends a ping if it has sent nothing else for this long."""

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.api.native.connection import NativeConnection
@@ -48,7 +49,7 @@ class _Acknowledger(asyncio.Protocol):
     def __init__(self, transport: asyncio.Transport, revision: Callable[[], int]) -> None:
         self._transport = transport
         self._revision = revision
-        self._reader: FrameReader | None = FrameReader(wire.REQUEST_BYTES_MAX)
+        self._reader: FrameReader | None = FrameReader(REQUEST_BYTES_MAX)
 
     def data_received(self, data: bytes) -> None:
         if self._reader is None:

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.catalog.feed import Feed, check_invariants, instance
 
+from waypost._limits import CHECKS_PER_OWNER_MAX
 from waypost._protocol.commands import (
     Command,
     Deregister,
@@ -26,13 +27,7 @@ from waypost._protocol.commands import (
     commands_of,
     decode_batch,
 )
-from waypost._protocol.health_checks import (
-    CHECKS_PER_OWNER_MAX,
-    Check,
-    CheckState,
-    NodeEntry,
-    cut_output,
-)
+from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost.model import HEALTHS
 

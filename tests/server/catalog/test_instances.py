@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from tests.server.catalog.feed import Feed, check_invariants, instance
 
+from waypost._limits import CHECKS_PER_OWNER_MAX
 from waypost._protocol.commands import (
     Attach,
     Command,
@@ -17,7 +18,7 @@ from waypost._protocol.commands import (
     ReportCheck,
     SetHealth,
 )
-from waypost._protocol.health_checks import CHECKS_PER_OWNER_MAX, Check
+from waypost._protocol.health_checks import Check
 from waypost.model import Health, is_pickable
 
 HTTP = Check("http", kind="http", target="http://10.0.0.1:8080/")

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from waypost._limits import OPERATIONS_MAX
 from waypost._protocol.commands import (
     Attach,
     CheckKey,
@@ -43,7 +44,7 @@ from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.events import EVENTS_MAX
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.catalog.transactions import OPERATIONS_MAX, Transacted, decode_transacted
+from waypost._server.catalog.transactions import Transacted, decode_transacted
 from waypost.errors import UnknownLockSession
 from waypost.model import Instance
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check
+from waypost._limits import OUTPUT_BYTES_MAX
+from waypost._protocol.health_checks import Check
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.probes.script_probe import PRINTED_BYTES_MAX, Scripts

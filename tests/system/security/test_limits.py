@@ -11,6 +11,7 @@ from tests.server.api.native.peer import refusal
 from tests.system.contract.clusters import until
 from tests.system.security.secured import allow, bearer, connected
 
+from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._server.app import Server
@@ -123,7 +124,7 @@ async def test_idle_strangers_count_by_their_address(node: Server, server: Mount
 
 
 async def test_unfinished_frames_stop_at_the_limit(node: Server, server: Mounted) -> None:
-    pay, size = await allow(node, "pay"), wire.REQUEST_BYTES_MAX
+    pay, size = await allow(node, "pay"), REQUEST_BYTES_MAX
     async with contextlib.AsyncExitStack() as stack:
         count = UNFINISHED_BYTES_MAX // size + 1
         peers = [await stack.enter_async_context(connected(node, pay)) for _ in range(count)]

@@ -15,15 +15,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._limits import CHECKS_PER_OWNER_MAX
 from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
-from waypost._protocol.health_checks import (
-    CHECKS_PER_OWNER_MAX,
-    Check,
-    CheckKey,
-    CheckState,
-    NodeName,
-    cut_output,
-)
+from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName, cut_output
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state

@@ -11,6 +11,7 @@ instance is never visible without its checks.
 
 from msgspec.structs import replace
 
+from waypost._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 from waypost._protocol.commands import (
     Deregister,
     Outcome,
@@ -20,7 +21,7 @@ from waypost._protocol.commands import (
     RegisterChecked,
     SetHealth,
 )
-from waypost._protocol.health_checks import CHECKS_PER_OWNER_MAX, worst
+from waypost._protocol.health_checks import worst
 from waypost._server.catalog.checks import (
     CHECKS_MAX,
     instance_gone,
@@ -34,7 +35,7 @@ from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, unknown_service
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
-from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record, SessionId
+from waypost.model import InstanceId, Record, SessionId
 
 INCARNATION_MAX = 2**53 - 1
 """The highest incarnation that a client may claim.

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._limits import INSTANCES_PER_SERVICE_MAX, OPERATIONS_MAX
 from waypost._protocol.commands import (
     CheckKey,
     Deregister,
@@ -38,10 +39,8 @@ from waypost._server.catalog.instances import deregister, register
 from waypost._server.catalog.nodes import drop_node, put_node
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
-from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record
+from waypost.model import InstanceId, Record
 
-OPERATIONS_MAX: Final = 128
-"""The maximum number of operations in a transaction. Consul has the same limit."""
 IMPLIED_REVISION: Final = 1
 """The revision to report for a node that is in use but was never registered explicitly."""
 CatalogOperation = OnNode | OnService | OnCheck

@@ -28,6 +28,7 @@ import msgspec
 from waypost._client.connection import error_of
 from waypost._client.node_tls import connect_to_node
 from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
+from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
@@ -302,7 +303,7 @@ class _OneQuestion(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     async def send_request(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:
-        reader = FrameReader(wire.REQUEST_BYTES_MAX)
+        reader = FrameReader(REQUEST_BYTES_MAX)
         if self._transport is not None:
             self._transport.write(question)
         try:

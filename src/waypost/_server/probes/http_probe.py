@@ -16,8 +16,8 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoi
 import httptools
 from msgspec import structs
 
+from waypost._limits import OUTPUT_BYTES_MAX
 from waypost._protocol.health_checks import (
-    OUTPUT_BYTES_MAX,
     PROBE_HEADER,
     Check,
     CheckStatus,

@@ -22,7 +22,8 @@ import subprocess
 from threading import Thread
 from typing import IO, Final, cast
 
-from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check, CheckStatus
+from waypost._limits import OUTPUT_BYTES_MAX
+from waypost._protocol.health_checks import Check, CheckStatus
 from waypost._server.probes.probe_result import ProbeResult
 
 CONCURRENCY_MAX: Final = 32

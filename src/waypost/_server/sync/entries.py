@@ -14,12 +14,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._limits import ID_CHARS_MAX, WEIGHT_MAX
 from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
-    ID_CHARS_MAX,
     NOTES_KEY,
-    WEIGHT_MAX,
     Health,
     Instance,
     ServiceName,

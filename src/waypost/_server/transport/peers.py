@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
+from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
@@ -472,7 +473,7 @@ class PeerLink(asyncio.Protocol):
         self.is_up = False
         self._peers = peers
         self._transport: asyncio.Transport | None = None
-        self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
+        self._reader = FrameReader(REQUEST_BYTES_MAX)
         self._outbox: list[bytes] = []
         self._outbox_bytes = 0
         self._is_flush_due = False
@@ -520,7 +521,7 @@ class PeerLink(asyncio.Protocol):
         host, port = split_host_port(self.address)
         self._welcomed = self._loop.create_future()
         self._lost.clear()
-        self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
+        self._reader = FrameReader(REQUEST_BYTES_MAX)
         async with asyncio.timeout(CONNECT_S):
             options = self._peers.dial_options(self.nid)
             transport, _ = await self._loop.create_connection(lambda: self, host, port, **options)

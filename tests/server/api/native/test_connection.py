@@ -11,6 +11,7 @@ import uvloop
 from tests.server.api.native.peer import Peer, number
 from tests.server.api.native.world import World, opened, until
 
+from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Register
 from waypost._protocol.frames import encode_frame
@@ -63,7 +64,7 @@ async def test_frames_arrive_whole_however_the_network_cuts_them(world: World) -
     assert sorted(received) == [(wire.PONG, 3), (wire.OUTCOMES, 2)]
 
 
-@pytest.mark.parametrize("length", [0, 4, wire.REQUEST_BYTES_MAX + 1, 2**32 - 1])
+@pytest.mark.parametrize("length", [0, 4, REQUEST_BYTES_MAX + 1, 2**32 - 1])
 async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connection(
     world: World, length: int
 ) -> None:
@@ -74,8 +75,7 @@ async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connectio
     fault = await peer.fault(0)
     assert fault.code == "protocol-violation"
     assert (
-        f"frame length {length} is outside the range of 5 to {wire.REQUEST_BYTES_MAX}"
-        in fault.message
+        f"frame length {length} is outside the range of 5 to {REQUEST_BYTES_MAX}" in fault.message
     )
     assert await peer.receives_eof()
 
@@ -110,10 +110,10 @@ async def test_slow_hello_is_dropped_at_the_handshake_deadline(world: World) -> 
 
 async def test_a_frame_as_large_as_allowed_is_taken(world: World) -> None:
     peer = await world.connect()
-    body = b"\xdb" + (wire.REQUEST_BYTES_MAX - 10).to_bytes(4, "big")
-    body += b"s" * (wire.REQUEST_BYTES_MAX - 10)
+    body = b"\xdb" + (REQUEST_BYTES_MAX - 10).to_bytes(4, "big")
+    body += b"s" * (REQUEST_BYTES_MAX - 10)
     frame = encode_frame(wire.DETACH, 7, body)
-    assert len(frame) - 4 == wire.REQUEST_BYTES_MAX
+    assert len(frame) - 4 == REQUEST_BYTES_MAX
 
     peer.raw(frame)
 

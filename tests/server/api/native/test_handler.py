@@ -7,6 +7,7 @@ import pytest
 from tests.server.api.native.peer import Peer, number, refusal
 from tests.server.api.native.world import CLUSTER, World, opened, until
 
+from waypost._limits import CLIENT_CHARS_MAX, COMMANDS_PER_WRITE_MAX, DRAIN_MS_MAX, ID_CHARS_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     Deregister,
@@ -19,7 +20,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.commands import Register as Reg
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check
-from waypost.model import ID_CHARS_MAX, Instance, Query
+from waypost.model import Instance, Query
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 
@@ -259,7 +260,7 @@ async def test_a_write_is_answered_in_the_order_of_its_commands(world: World) ->
 
 FAULTY: dict[str, tuple[object, str]] = {
     "no commands": ([], "commands"),
-    "too many commands": ([Reg(ORDERS)] * (wire.COMMANDS_PER_WRITE_MAX + 1), "commands"),
+    "too many commands": ([Reg(ORDERS)] * (COMMANDS_PER_WRITE_MAX + 1), "commands"),
     "a service that is no name": ([Reg(ORDERS), Reg(Instance("or\nders", "x", "h", 1))], "service"),
     "an id that is none": ([Reg(ORDERS), Reg(Instance("orders", "", "h", 1))], "id"),
     "a port out of range": ([Reg(ORDERS), Reg(Instance("orders", "x", "h", 0))], "port"),
@@ -292,14 +293,14 @@ async def test_nothing_of_a_faulty_write_is_carried_out(
 async def test_a_write_of_as_many_commands_as_allowed_is_one_revision(world: World) -> None:
     peer = await world.connect()
     instances = [
-        Instance("orders", f"o-{n}", "10.0.0.1", 8080) for n in range(wire.COMMANDS_PER_WRITE_MAX)
+        Instance("orders", f"o-{n}", "10.0.0.1", 8080) for n in range(COMMANDS_PER_WRITE_MAX)
     ]
 
     outcomes = await peer.write(*map(Reg, instances))
 
-    assert len(outcomes.outcomes) == wire.COMMANDS_PER_WRITE_MAX
+    assert len(outcomes.outcomes) == COMMANDS_PER_WRITE_MAX
     assert outcomes.revision == 1
-    assert world.node.catalog.services.instance_count == wire.COMMANDS_PER_WRITE_MAX
+    assert world.node.catalog.services.instance_count == COMMANDS_PER_WRITE_MAX
 
 
 async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
@@ -506,7 +507,7 @@ async def test_a_drain_may_not_wait_for_ever(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
 
-    for deadline_ms in (-1, wire.DRAIN_MS_MAX + 1):
+    for deadline_ms in (-1, DRAIN_MS_MAX + 1):
         frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", deadline_ms))
         assert (await peer.fault(frame_id)).field == "deadline"
     assert world.record("orders", "o-1").health == "passing"
@@ -598,7 +599,7 @@ async def test_a_write_of_a_client_that_names_itself_needs_an_id(world: World) -
 async def test_a_client_with_too_long_a_name_is_hung_up_on(world: World) -> None:
     peer = await world.connect(hello=False)
 
-    peer.send_frame(wire.HELLO, 1, wire.Hello(1, "", "x" * (wire.CLIENT_CHARS_MAX + 1)))
+    peer.send_frame(wire.HELLO, 1, wire.Hello(1, "", "x" * (CLIENT_CHARS_MAX + 1)))
 
     assert (await peer.fault(0)).code == "protocol-violation"
 

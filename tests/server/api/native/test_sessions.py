@@ -5,11 +5,12 @@ import contextlib
 from tests.server.api.native.peer import refusal
 from tests.server.api.native.world import World, until
 
+from waypost._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost.model import TTL_MS_MAX, Instance, resolvable
+from waypost.model import Instance, resolvable
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 
@@ -39,7 +40,7 @@ async def test_a_session_has_a_name_that_is_neither_empty_nor_long_nor_a_lease_s
 ) -> None:
     peer = await world.connect()
 
-    for session in ("", "s" * (wire.SESSION_CHARS_MAX + 1), "lease:orders/o-1"):
+    for session in ("", "s" * (SESSION_CHARS_MAX + 1), "lease:orders/o-1"):
         frame_id = peer.request(wire.ATTACH, wire.AttachSession(session, 1_000, 0))
         assert (await peer.fault(frame_id)).field == "session"
 

@@ -353,9 +353,9 @@ async def test_a_body_may_be_as_large_as_the_limit(world: World) -> None:
 
 
 async def test_a_url_has_a_limit(world: World) -> None:
-    await world.get(of("web") + "?zone=" + "a" * 8000, 404)
+    await world.get(of("web") + "?tag=" + "a" * 8000, 404)
 
-    assert (await world.get(of("web") + "?zone=" + "a" * 8192, 414))["field"] == "url"
+    assert (await world.get(of("web") + "?tag=" + "a" * 8192, 414))["field"] == "url"
     assert (await world.get("/" + "a" * 8192, 414))["field"] == "url"
 
 

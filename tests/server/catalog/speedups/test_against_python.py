@@ -17,7 +17,21 @@ from msgspec.structs import replace
 from tests.server.catalog.feed import Feed, check_invariants
 from tests.server.catalog.workload import batches
 
-from waypost import model
+from waypost._limits import (
+    COMMANDS_PER_WRITE_MAX,
+    HOST_CHARS_MAX,
+    ID_CHARS_MAX,
+    INSTANCES_PER_SERVICE_MAX,
+    META_PAIRS_MAX,
+    META_VALUE_CHARS_MAX,
+    NUMBER_MAX,
+    SERVICE_CHARS_MAX,
+    TAGS_CHARS_MAX,
+    TAGS_MAX,
+    TEXT_CHARS_MAX,
+    WEIGHT_MAX,
+    WHY_CHARS_MAX,
+)
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ActFor,
@@ -133,7 +147,7 @@ def test_it_lets_no_service_grow_beyond_the_limit() -> None:
     feed = Feed(compiled_catalog())
     feed.one(Register(PLAIN))
     rows = feed.catalog.services.by_name["orders"].rows
-    rows |= dict.fromkeys(map(str, range(model.INSTANCES_PER_SERVICE_MAX - 2)), rows["i-1"])
+    rows |= dict.fromkeys(map(str, range(INSTANCES_PER_SERVICE_MAX - 2)), rows["i-1"])
 
     last, beyond = feed.apply(*(Register(replace(PLAIN, id=name)) for name in "ab"))
 
@@ -196,22 +210,27 @@ def test_its_limits_are_those_of_the_python_code(beyond: int) -> None:
         return "x" * (limit + beyond)
 
     fields: list[dict[str, Any]] = [
-        {"id": text(model.ID_CHARS_MAX)},
-        {"host": text(model.HOST_CHARS_MAX)},
-        *({name: text(model.TEXT_CHARS_MAX)} for name in ("zone", "version", "node")),
+        {"id": text(ID_CHARS_MAX)},
+        {"service": text(SERVICE_CHARS_MAX)},
+        {"tags": ("",) * (TAGS_MAX + beyond)},
+        {"tags": ("x", text(TAGS_CHARS_MAX - 1))},
+        {"ports": {text(TEXT_CHARS_MAX): 1}},
+        {"incarnation": NUMBER_MAX + beyond},
+        {"host": text(HOST_CHARS_MAX)},
+        *({name: text(TEXT_CHARS_MAX)} for name in ("zone", "version", "node")),
         *({name: "x"[beyond:]} for name in ("service", "id", "host")),
         *({"port": port} for port in (1 - beyond, 65_535 + beyond)),
         *({"ports": {"a": port}} for port in (1 - beyond, 65_535 + beyond)),
         {"ports": {"a"[beyond:]: 1}},
-        *({"weight": float(weight)} for weight in (-beyond, model.WEIGHT_MAX + beyond)),
-        *({"meta": {key: ""}} for key in ("k"[beyond:], text(model.TEXT_CHARS_MAX))),
-        {"meta": {"k": text(model.META_VALUE_CHARS_MAX)}},
-        {"meta": {str(n): "" for n in range(model.META_PAIRS_MAX + beyond)}},
+        *({"weight": float(weight)} for weight in (-beyond, WEIGHT_MAX + beyond)),
+        *({"meta": {key: ""}} for key in ("k"[beyond:], text(TEXT_CHARS_MAX))),
+        {"meta": {"k": text(META_VALUE_CHARS_MAX)}},
+        {"meta": {str(n): "" for n in range(META_PAIRS_MAX + beyond)}},
         {"name": "carts" * beyond},
     ]
     writes: list[list[Command]] = [[Register(replace(PLAIN, **each))] for each in fields]
-    writes += [[Register(PLAIN, why=text(model.WHY_CHARS_MAX))]]
-    writes += [[Register(PLAIN)] * (wire.COMMANDS_PER_WRITE_MAX + beyond)]
+    writes += [[Register(PLAIN, why=text(WHY_CHARS_MAX))]]
+    writes += [[Register(PLAIN)] * (COMMANDS_PER_WRITE_MAX + beyond)]
 
     for write in writes:
         assert is_taken(encode_part(write), Catalog()) == (not beyond), write[0]

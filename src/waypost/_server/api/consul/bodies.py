@@ -13,16 +13,18 @@ from typing import Any, Final, TypeVar, cast, get_args, get_origin
 import msgspec
 from msgspec import structs
 
-from waypost._protocol.durations import format_duration, parse_go_duration
-from waypost._protocol.health_checks import (
+from waypost._limits import (
     CHECK_TTL_MS_MAX,
     CHECK_TTL_MS_MIN,
     DEREGISTER_AFTER_MS_MAX,
-    FRAMING,
     IN_A_ROW_MAX,
-    INTERVAL_MS_DEFAULT,
     INTERVAL_MS_MAX,
     INTERVAL_MS_MIN,
+)
+from waypost._protocol.durations import format_duration, parse_go_duration
+from waypost._protocol.health_checks import (
+    FRAMING,
+    INTERVAL_MS_DEFAULT,
     TIMEOUT_MS_DEFAULT,
     Check,
     CheckKind,

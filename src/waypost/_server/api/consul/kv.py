@@ -9,13 +9,14 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from waypost._limits import VALUE_BYTES_MAX
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.http_server.app import BufferedResponse
-from waypost._server.catalog.tables.keys import VALUE_BYTES_MAX, Pair
+from waypost._server.catalog.tables.keys import Pair
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
 

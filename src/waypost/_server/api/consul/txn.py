@@ -17,6 +17,7 @@ from typing import Any, Final, Literal, assert_never
 
 import msgspec
 
+from waypost._limits import OPERATIONS_MAX, VALUE_BYTES_MAX
 from waypost._protocol.commands import (
     CheckKey,
     DropKey,
@@ -54,13 +55,7 @@ from waypost._server.api.consul.kv import pair_view
 from waypost._server.api.consul.names import node_of, qualified_id
 from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.catalog.draft import Miss
-from waypost._server.catalog.tables.keys import VALUE_BYTES_MAX
-from waypost._server.catalog.transactions import (
-    OPERATIONS_MAX,
-    Transacted,
-    TransactionEntry,
-    is_read,
-)
+from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
 from waypost.errors import Invalid
 
 _Verb = Literal["get", "set", "delete"]

@@ -22,6 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
+from waypost._limits import BODY_BYTES_MAX
 from waypost._protocol.commands import Deregister, SetHealth
 from waypost._protocol.wire import Resolve
 from waypost._server.api.eureka.catalog_view import (
@@ -35,7 +36,7 @@ from waypost._server.api.eureka.catalog_view import (
 from waypost._server.api.eureka.xml import parse
 from waypost._server.api.http_server.app import AsgiResponse, ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import BodyTooLarge, UnknownRoute
-from waypost._server.api.http_server.requests import BODY_BYTES_MAX, query_pairs, read_body
+from waypost._server.api.http_server.requests import query_pairs, read_body
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.interop.eureka.bodies import (
     WHY_OWN_DRAIN,

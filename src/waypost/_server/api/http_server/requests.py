@@ -15,6 +15,7 @@ from urllib.parse import parse_qsl, urlsplit
 from starlette.requests import Request
 from starlette.types import Scope
 
+from waypost._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, URL_BYTES_MAX
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.health_checks import PROBE_HEADER
 from waypost._server.api.http_server.disconnects import ClientGone
@@ -27,21 +28,6 @@ from waypost._server.api.http_server.errors import (
 )
 from waypost.errors import Invalid, did_you_mean, none_of
 
-URL_BYTES_MAX: Final = 8192
-"""The maximum combined length of the URL path and query.
-
-The default request line limit in nginx has the same value.
-"""
-HEAD_BYTES_MAX: Final = 32_768
-"""The maximum total size of the request headers.
-
-The default limit in nginx is the same (four 8 KiB buffers).
-"""
-BODY_BYTES_MAX: Final = 1 << 20
-"""The default size limit for request bodies.
-
-The default ``client_max_body_size`` in nginx has the same value.
-"""
 BODY_TIMEOUT_S: Final = 10.0
 """The timeout for receiving a complete request body.
 

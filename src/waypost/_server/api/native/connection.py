@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
+from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._server.api.native.handler import RequestHandler
@@ -94,7 +95,7 @@ class NativeConnection(asyncio.Protocol):
     def __init__(self, node: Node, registry: NodeRegistry, server: "NativeServer") -> None:
         self._node = node
         self._server = server
-        self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
+        self._reader = FrameReader(REQUEST_BYTES_MAX)
         self._handler = RequestHandler(self, node, registry)
         self._held_back: list[Frame] = []
         """The frames that arrived while reading was paused, in order."""

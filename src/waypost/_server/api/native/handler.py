@@ -19,6 +19,12 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
+from waypost._limits import (
+    CLIENT_CHARS_MAX,
+    COMMANDS_PER_WRITE_MAX,
+    DRAIN_MS_MAX,
+    SESSION_CHARS_MAX,
+)
 from waypost._protocol import wire
 from waypost._protocol.certificates import client_certificate, requested_key
 from waypost._protocol.commands import (
@@ -41,6 +47,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.diagnostics import encode_history
+from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import SEVERITIES, validate_checks
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.watch import NativeWatches
@@ -54,6 +61,7 @@ from waypost._server.registry.operations.incarnations import with_new_incarnatio
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.replica import Owner
+from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.transport import peer_frames
 from waypost.errors import (
     Denied,
@@ -71,6 +79,7 @@ from waypost.model import (
     LoadReport,
     validate_instance,
     validate_instance_id,
+    validate_query,
     validate_service,
     validate_ttl,
     validate_why,
@@ -287,9 +296,9 @@ class RequestHandler:
 
         Return True if at least one command is not a deregistration.
         """
-        if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
+        if not 0 < len(commands) <= COMMANDS_PER_WRITE_MAX:
             raise Invalid(
-                f"The write has {len(commands)} commands. Send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
+                f"The write has {len(commands)} commands. Send 1 to {COMMANDS_PER_WRITE_MAX} "
                 "commands per frame.",
                 field="commands",
             )
@@ -298,7 +307,8 @@ class RequestHandler:
             if isinstance(command, Register):
                 is_registering = True
                 commands[place] = with_new_incarnation(catalog, self._registration(command))
-            elif isinstance(command, RegisterChecked):
+                continue
+            if isinstance(command, RegisterChecked):
                 is_registering = True
                 validate_checks(command.checks)
                 checks = self._registry.checks_from(
@@ -313,9 +323,8 @@ class RequestHandler:
             else:
                 commands[place] = _with_canonical_service(command)
                 validate_instance_id(command.id)
-                if isinstance(command, SetHealth):
-                    is_registering = True
-                    validate_why(command.why)
+                is_registering |= isinstance(command, SetHealth)
+            validate_sizes(catalog, (commands[place],))
         return is_registering
 
     def _registration(self, command: Register) -> Register:
@@ -378,29 +387,31 @@ class RequestHandler:
                 self._require(kind, "list the checks of", service)
                 send(wire.CHECKED, frame_id, wire.encode(checked_of(self._reads, service)))
             case wire.WATCH:
-                self._watches.begin(frame_id, wire.decode_watch(body), self._principal, self._reads)
+                self._watches.begin(
+                    frame_id, _bounded(wire.decode_watch(body)), self._principal, self._reads
+                )
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
                 self._drain(frame_id, wire.decode_drain(body))
             case wire.VERIFY:
-                self._verify(frame_id, wire.decode_verify(body))
+                self._verify(frame_id, _bounded(wire.decode_verify(body)))
             case wire.CHOICE:
                 self._watches.on_choice(frame_id, body)
             case wire.INSPECT:
-                inspect = wire.decode_inspect(body)
+                inspect = _bounded(wire.decode_inspect(body))
                 self._respond_later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.CLUSTER:
-                self._cluster(frame_id, wire.decode_cluster_request(body))
+                self._cluster(frame_id, _bounded(wire.decode_cluster_request(body)))
             case peer_frames.INVITED:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.BACKUP:
                 what = wire.decode_text(body)
                 self._respond_later(frame_id, wire.PIECE, lambda: self._backup.read(what))
             case wire.ACCESS:
-                access = wire.decode_access_request(body)
+                access = _bounded(wire.decode_access_request(body))
                 self._respond_later(
                     frame_id, wire.ALLOWED, lambda: self._registry.identities.handle(access)
                 )
@@ -471,10 +482,10 @@ class RequestHandler:
             raise Unauthenticated(error.message) from None
         self._update_views()
         self.is_handshake_done = True
-        if len(hello.client) > wire.CLIENT_CHARS_MAX:
+        if len(hello.client) > CLIENT_CHARS_MAX:
             raise ProtocolViolation(
                 f"The client id has {len(hello.client)} characters, but the limit is "
-                f"{wire.CLIENT_CHARS_MAX}. Use a shorter random id."
+                f"{CLIENT_CHARS_MAX}. Use a shorter random id."
             )
         self.agent = hello.agent[:128]
         self.client = hello.client
@@ -558,9 +569,9 @@ class RequestHandler:
                 "session needs a nonzero TTL and a grace period between 0 and the TTL.",
                 field="grace",
             )
-        if not 0 < len(attach.session) <= wire.SESSION_CHARS_MAX or ":" in attach.session:
+        if not 0 < len(attach.session) <= SESSION_CHARS_MAX or ":" in attach.session:
             raise Invalid(
-                f"The session name must have 1 to {wire.SESSION_CHARS_MAX} characters and must "
+                f"The session name must have 1 to {SESSION_CHARS_MAX} characters and must "
                 "not contain ':'. Use a random string.",
                 field="session",
             )
@@ -660,6 +671,8 @@ class RequestHandler:
         service = validate_service(request.service)
         if service != request.service:
             request = replace(request, service=service)
+        if not request.query.is_plain:
+            validate_query(request.query)
         reads = self._across
         is_behind = request.min_revision and request.min_revision > reads.revision
         if request.consistency == "default" and not is_behind:
@@ -684,10 +697,10 @@ class RequestHandler:
         service = validate_service(drain.service)
         validate_instance_id(drain.id)
         self._require(wire.DRAIN, "drain", service)
-        if not 0 <= drain.deadline_ms <= wire.DRAIN_MS_MAX:
+        if not 0 <= drain.deadline_ms <= DRAIN_MS_MAX:
             raise Invalid(
                 f"The deadline is {drain.deadline_ms} ms, but must be between 0 and "
-                f"{wire.DRAIN_MS_MAX} ms.",
+                f"{DRAIN_MS_MAX} ms.",
                 field="deadline",
             )
         registry = self._registry
@@ -738,6 +751,7 @@ class RequestHandler:
         task.add_done_callback(self._tasks.discard)
 
 
+_Request = TypeVar("_Request", bound=msgspec.Struct)
 _Command = TypeVar("_Command", bound=Deregister | SetHealth | PutCheck | DropCheck | ReportCheck)
 
 
@@ -747,6 +761,12 @@ def _with_canonical_service(command: _Command) -> _Command:
     if service == command.service:
         return command
     return replace(command, service=service)
+
+
+def _bounded(request: _Request) -> _Request:
+    """Return a request after checking that its fields are within their limits."""
+    validate_fields(request)
+    return request
 
 
 def _invalid(error: Exception) -> Invalid:

@@ -21,7 +21,7 @@ from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
 from waypost._server.registry.chunking import json_array
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import HEALTHS, HealthFilter, Query, validate_service
+from waypost.model import HEALTHS, HealthFilter, Query, validate_query, validate_service
 
 PATH: Final = "/prometheus/sd"
 PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health", "site")
@@ -55,6 +55,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
             version=params.one("version"),
             meta=params.pairs("meta."),
         )
+        validate_query(query)
         services = map(validate_service, params.all("service"))
         names = list(dict.fromkeys(services))
         # List the instances of only one site, without falling back to other sites. Otherwise, the

@@ -14,8 +14,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar, cast
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, inspect
 
-from waypost._protocol.agents.descriptions import as_meta
-from waypost._protocol.health_checks import (
+from waypost._limits import (
     BODY_CHARS_MAX,
     CHECK_TTL_MS_MAX,
     CHECK_TTL_MS_MIN,
@@ -23,11 +22,22 @@ from waypost._protocol.health_checks import (
     DEREGISTER_AFTER_MS_MAX,
     HEADER_CHARS_MAX,
     HEADERS_MAX,
+    HOST_CHARS_MAX,
     IN_A_ROW_MAX,
-    INTERVAL_MS_DEFAULT,
     INTERVAL_MS_MAX,
     INTERVAL_MS_MIN,
+    META_PAIRS_MAX,
+    META_VALUE_CHARS_MAX,
     TARGET_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    WEIGHT_MAX,
+    WHY_CHARS_MAX,
+)
+from waypost._protocol.agents.descriptions import as_meta
+from waypost._protocol.health_checks import (
+    INTERVAL_MS_DEFAULT,
     Check,
     CheckKind,
     CheckState,
@@ -41,15 +51,7 @@ from waypost._server.api.rest.errors import Problem
 from waypost._server.catalog.instances import INCARNATION_MAX
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model import (
-    HOST_CHARS_MAX,
-    META_PAIRS_MAX,
-    META_VALUE_CHARS_MAX,
-    TEXT_CHARS_MAX,
     TTL_MS_DEFAULT,
-    TTL_MS_MAX,
-    TTL_MS_MIN,
-    WEIGHT_MAX,
-    WHY_CHARS_MAX,
     ChangeKind,
     Health,
     Instance,

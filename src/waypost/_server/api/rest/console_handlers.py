@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from starlette.responses import Response
 
+from waypost._limits import WEIGHT_MAX
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
@@ -24,7 +25,7 @@ from waypost._server.api.rest.handlers import conditions_of, json_response, stat
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.diagnostics.history import NOW_MS
 from waypost.errors import Rejected
-from waypost.model import WEIGHT_MAX, Query, Revision, validate_service
+from waypost.model import Query, Revision, validate_service
 
 LISTED_MAX: Final = 200
 """The maximum number of keys or audit entries per response.

@@ -49,7 +49,15 @@ from waypost._server.registry.operations.incarnations import validate_incarnatio
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.transport.dialer import NotDialled
 from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError, with_cause
-from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service
+from waypost.model import (
+    HEALTHS,
+    HealthFilter,
+    Query,
+    Revision,
+    Source,
+    validate_query,
+    validate_service,
+)
 
 DIAL_BACK_S: Final = 0.25
 """The maximum time that a registration waits for the reachability test of its address.
@@ -350,13 +358,15 @@ async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
 def conditions_of(call: Call, health: HealthFilter) -> Query:
     """Parse the instance filters in the query, using ``health`` as the default health filter."""
     query = call.query
-    return Query(
+    conditions = Query(
         health=query.choice("health", HEALTH_FILTERS, health),
         tags=tuple(query.all("tag")),
         zone=query.one("zone"),
         version=query.one("version"),
         meta=query.pairs("meta."),
     )
+    validate_query(conditions)
+    return conditions
 
 
 def json_response(response: msgspec.Struct, status: int = 200) -> Response:

@@ -15,6 +15,7 @@ enum { INSTANCE_FIELDS = 13, RECORD_FIELDS = 7, PAIRS_MAX = 64 };
 typedef struct {
     Span service, id, host, zone, version, node, name;
     uint64_t port, incarnation;
+    size_t tags, tag_bytes;
     double weight;    /* 0 if the instance has no weight. */
     Span meta, ports; /* Encoded maps. */
     Span address;     /* The encoded fields from `service` to `port`. */
@@ -90,8 +91,10 @@ INLINE void read_instance(Reader *in, Instance *instance) {
     instance->weight = read_weight(in);
     instance->zone = read_text(in);
     instance->version = read_text(in);
-    for (size_t tags = read_array(in); tags && !in->has_failed; tags--)
-        read_text(in);
+    instance->tags = read_array(in);
+    instance->tag_bytes = 0;
+    for (size_t i = 0; i < instance->tags && !in->has_failed; i++)
+        instance->tag_bytes += read_text(in).size;
     instance->meta = read_pairs(in, true);
     instance->ports = read_pairs(in, false);
     instance->content = since(start, in);

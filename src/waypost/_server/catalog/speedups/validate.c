@@ -5,8 +5,11 @@
  */
 #include "extension.h"
 
-/* The limits from model.py and wire.py. A test checks both sides of each limit. */
+/* The limits from _limits.py. A test checks both sides of each limit. */
 enum {
+    SERVICE_CHARS_MAX = 2048,
+    TAGS_MAX = 1024,
+    TAGS_CHARS_MAX = 65536,
     ID_CHARS_MAX = 128,
     HOST_CHARS_MAX = 253,
     TEXT_CHARS_MAX = 253,
@@ -59,9 +62,11 @@ static bool is_valid_meta(Span meta) {
 
 static bool are_valid_ports(Span ports) {
     Reader in = reader_of(ports, true);
-    for (size_t pairs = read_map(&in); pairs; pairs--)
-        if (!read_text(&in).size || !is_port(read_unsigned(&in)))
+    for (size_t pairs = read_map(&in); pairs; pairs--) {
+        Span name = read_text(&in);
+        if (!name.size || name.size > TEXT_CHARS_MAX || !is_port(read_unsigned(&in)))
             return false;
+    }
     return true;
 }
 
@@ -69,7 +74,7 @@ static bool is_valid(const Command *command, Span session) {
     const Instance *instance = &command->instance;
     // clang-format off
     return command->tag == REGISTER
-        && is_word(instance->service, SIZE_MAX, IN_SERVICE)
+        && is_word(instance->service, SERVICE_CHARS_MAX, IN_SERVICE)
         && instance->name.size == 0
         && is_word(instance->id, ID_CHARS_MAX, IN_ID)
         && is_word((Span){instance->id.at, 1}, 1, FIRST_IN_ID)
@@ -79,6 +84,9 @@ static bool is_valid(const Command *command, Span session) {
         && instance->zone.size <= TEXT_CHARS_MAX
         && instance->version.size <= TEXT_CHARS_MAX
         && instance->node.size <= TEXT_CHARS_MAX
+        && instance->incarnation <= INT64_MAX
+        && instance->tags <= TAGS_MAX
+        && instance->tag_bytes <= TAGS_CHARS_MAX
         && is_valid_meta(instance->meta)
         && are_valid_ports(instance->ports)
         && command->why.size <= WHY_CHARS_MAX

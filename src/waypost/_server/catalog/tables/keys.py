@@ -28,14 +28,6 @@ import msgspec
 
 from waypost.model import Revision
 
-VALUE_BYTES_MAX: Final = 512 * 1024
-"""The maximum size of a value. Consul has the same default limit."""
-KEY_BYTES_MAX: Final = 4_096
-"""The maximum size of a key.
-
-The limit is high enough for deeply nested paths, and low enough that keys are cheap to compare and
-list.
-"""
 PAIR_BYTES: Final = 256
 """The approximate memory overhead of a pair, in addition to its key and value."""
 GRAVES_MAX: Final = 4_096

@@ -12,9 +12,9 @@ is reversible for ids from any API: ``instance_id_of(id_of(x)) == x`` and ``id_o
 import re
 from typing import Final
 
+from waypost._limits import ID_CHARS_MAX
 from waypost.errors import Invalid
 from waypost.model import (
-    ID_CHARS_MAX,
     InstanceId,
     ServiceName,
     dotted_name,

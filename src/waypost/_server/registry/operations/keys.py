@@ -10,8 +10,16 @@ opened it. Other nodes forward renewals to that node, and take over the session 
 import secrets
 import uuid
 from collections.abc import Callable, Iterable
-from typing import Final, assert_never
+from typing import assert_never
 
+from waypost._limits import (
+    EVENT_TEXT_CHARS_MAX,
+    KEY_BYTES_MAX,
+    LOCK_SESSION_CHARS_MAX,
+    OPERATIONS_MAX,
+    PAYLOAD_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
 from waypost._protocol.commands import (
     Attach,
     CheckKey,
@@ -29,6 +37,7 @@ from waypost._protocol.commands import (
     ReadKey,
     Transact,
 )
+from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
     validate_check,
     validate_check_id,
@@ -37,15 +46,9 @@ from waypost._protocol.health_checks import (
 )
 from waypost._server.catalog.lock_sessions import LEASE_TTLS, session_of, unknown_lock_session
 from waypost._server.catalog.permissions import lock_session_id_of
-from waypost._server.catalog.tables.keys import KEY_BYTES_MAX, PAIR_BYTES, VALUE_BYTES_MAX
+from waypost._server.catalog.tables.keys import PAIR_BYTES
 from waypost._server.catalog.tables.lock_sessions import LockSession
-from waypost._server.catalog.transactions import (
-    OPERATIONS_MAX,
-    Transacted,
-    decode_transacted,
-    is_read,
-    rehearse,
-)
+from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
@@ -53,19 +56,6 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
 from waypost.model import Attachment, Revision, validate_instance
-
-PAYLOAD_BYTES_MAX: Final = 512
-"""The maximum size of an event payload. It matches Consul's default limit for user events."""
-_EVENT_TEXT_CHARS_MAX: Final = 512
-"""The maximum length of an event's name and filters.
-
-Events are stored in memory, so their size must be bounded.
-"""
-_LOCK_SESSION_CHARS_MAX: Final = 2_048
-"""The maximum combined length of a lock session's name, node and check ids.
-
-Lock sessions are part of every snapshot, so their size must be bounded.
-"""
 
 
 class Full(Rejected):
@@ -122,10 +112,10 @@ class KeyOperations:
     async def open(self, request: OpenLockSession) -> tuple[Revision, str]:
         """Open a lock session, and return the revision and the new session's id."""
         texts = (request.name, request.node, *request.node_checks, *request.service_checks)
-        if sum(map(len, texts)) > _LOCK_SESSION_CHARS_MAX:
+        if sum(map(len, texts)) > LOCK_SESSION_CHARS_MAX:
             raise Invalid(
                 f"The lock session's name, node and checks have {sum(map(len, texts))} characters "
-                f"in total, but the limit is {_LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
+                f"in total, but the limit is {LOCK_SESSION_CHARS_MAX}. Use fewer checks.",
                 field="holder",
             )
         lock_session_id = _new_lock_session_id()
@@ -228,9 +218,9 @@ class KeyOperations:
                 field="payload",
             )
         for name in ("name", "node", "service", "tag"):
-            if len(getattr(event, name)) > _EVENT_TEXT_CHARS_MAX:
+            if len(getattr(event, name)) > EVENT_TEXT_CHARS_MAX:
                 raise Invalid(
-                    f"The event's {name} must not exceed {_EVENT_TEXT_CHARS_MAX} characters.",
+                    f"The event's {name} must not exceed {EVENT_TEXT_CHARS_MAX} characters.",
                     field=name,
                 )
         done = await self._write([event])
@@ -290,10 +280,11 @@ def _validate_operations(operations: list[Operation]) -> None:
         )
     for operation in operations:
         _validate_operation(operation)
+        validate_fields(operation)
 
 
 def _validate_operation(operation: Operation) -> None:
-    """Raise ``Invalid`` if an operation exceeds a limit. Value sizes are checked separately."""
+    """Raise ``Invalid`` if an operation exceeds a limit."""
     match operation:
         case PutKey() | CheckKey():
             _validate_key(operation.key)

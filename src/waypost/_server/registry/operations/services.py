@@ -68,6 +68,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
+from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
     Denied,
@@ -428,6 +429,7 @@ async def write_for(node: Node, principal: Principal | None, commands: list[Comm
     """Commit commands on behalf of a principal (see ``NodeRegistry.write``)."""
     if principal is not None:
         principal.require(commands)
+    validate_sizes(node.catalog, commands)
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     request_id, done = node.awaited.expect()
     if principal is None:

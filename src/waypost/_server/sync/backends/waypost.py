@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.commands import (
@@ -169,10 +170,7 @@ class WaypostBackend(Backend):
         commands = [(at, each) for at, step in enumerate(steps) for each in _commands(step)]
         body = wire.encode([command for _, command in commands])
         try:
-            if (
-                len(body) > wire.REQUEST_BYTES_MAX - 64
-                or len(commands) > wire.COMMANDS_PER_WRITE_MAX
-            ):
+            if len(body) > REQUEST_BYTES_MAX - 64 or len(commands) > COMMANDS_PER_WRITE_MAX:
                 raise Invalid("The instance exceeds the maximum request size.")
             async with asyncio.timeout(TIMEOUT_S):
                 response = await self._connection.request(wire.WRITE, body) if steps else None

@@ -1,0 +1,255 @@
+"""The limits on the size of every request and of every field in it.
+
+``model`` and ``_protocol/health_checks`` enforce the limits of instances and checks, and
+``_protocol/field_limits`` enforces the rest. ``docs/protocol.md`` has a table of them.
+
+The limits are checked before a write is proposed, and never when a log or snapshot is loaded. Data
+that was stored under a higher limit therefore stays readable. The catalog also applies
+``INSTANCES_PER_SERVICE_MAX``, ``CHECKS_PER_OWNER_MAX``, ``OUTPUT_BYTES_MAX`` and
+``OPERATIONS_MAX``, so changing one of those requires a new cluster version.
+"""
+
+from typing import Final
+
+# All fields
+
+STRING_CHARS_MAX: Final = 4_096
+"""The maximum length of a string that has no limit of its own, such as a check id.
+
+Consul derives check ids from service names, so the limit is well above ``SERVICE_CHARS_MAX``.
+"""
+ITEMS_MAX: Final = 256
+"""The maximum length of a list or map that has no limit of its own."""
+NUMBER_MAX: Final = 2**63 - 1
+"""The largest number in a field that has no limit of its own.
+
+Clients in most languages use signed 64-bit integers. The sum of two such numbers can still be
+encoded in MessagePack.
+"""
+MESSAGE_CHARS_MAX: Final = 2_048
+"""The maximum length of an error message. Only a message that quotes long input is shortened."""
+
+# Instances
+
+SERVICE_CHARS_MAX: Final = 2_048
+"""The maximum length of a service name.
+
+The longest real names are those of Dubbo, which consist of a Java class name, a version and a
+group. Nacos limits them to 512 characters.
+"""
+TAGS_MAX: Final = 1_024
+"""The maximum number of tags in an instance or a query.
+
+Traefik and Fabio are configured through tags, with several tags for each route.
+"""
+TAGS_CHARS_MAX: Final = 65_536
+"""The maximum total length of the tags in an instance or a query.
+
+A single tag has no lower limit, because a Traefik rule can list hundreds of hosts.
+"""
+PORTS_MAX: Final = 256
+"""The maximum number of named ports per instance. Real services have fewer than ten."""
+NOTES_CHARS_MAX: Final = 16_384
+"""The maximum length of a check's notes, and of other data that is stored for Consul clients.
+
+Consul has no limit. The value is enough for several pages of text.
+"""
+ID_CHARS_MAX: Final = 128
+"""The maximum length of an instance id.
+
+The limit leaves room for generated ids, which include the service name and the host name.
+"""
+HOST_CHARS_MAX: Final = 253
+"""The maximum length of a host name. DNS has the same limit (RFC 1035)."""
+TEXT_CHARS_MAX: Final = 253
+"""The maximum length of a zone, version, node name or metadata key.
+
+The limit is high enough that any DNS name can be used as a value.
+"""
+META_PAIRS_MAX: Final = 64
+"""The maximum number of metadata pairs per instance. Consul has the same limit."""
+META_VALUE_CHARS_MAX: Final = 512
+"""The maximum length of a metadata value. Consul has the same limit."""
+NACOS_META_CHARS_MAX: Final = META_PAIRS_MAX * META_VALUE_CHARS_MAX
+"""The maximum total metadata size of an instance that was registered through the Nacos API.
+
+The limit equals the total size of the metadata values that are allowed for a regular instance.
+"""
+WEIGHT_MAX: Final = 65_535
+"""The maximum weight of an instance. Weights must fit in the 16-bit field of a DNS SRV record."""
+WHY_CHARS_MAX: Final = 512
+"""The maximum length of the text that explains an instance's health state.
+
+The text is sent to every watcher, so the limit is low.
+"""
+TTL_MS_MIN: Final = 500
+"""The shortest allowed TTL.
+
+With a shorter TTL, a brief pause or a lost packet could cause an instance to be evicted.
+"""
+TTL_MS_MAX: Final = 24 * 3600 * 1000
+"""The longest allowed TTL.
+
+To keep an instance registered for longer without contact, register it as permanent.
+"""
+INSTANCES_PER_SERVICE_MAX: Final = 100_000
+"""The maximum number of instances per service.
+
+The limit protects the registry from a faulty provider that keeps registering new instances.
+"""
+
+# Health checks and nodes
+
+CHECKS_PER_OWNER_MAX: Final = 64
+"""The maximum number of checks per instance or node.
+
+Computing an instance's health requires a scan of all its checks, so the limit keeps that scan fast.
+"""
+TARGET_CHARS_MAX: Final = 2_048
+"""The maximum length of a check target or script argument. This is the customary limit for URLs."""
+ARGS_MAX: Final = 64
+"""The maximum number of script arguments.
+
+Check definitions are stored in the replicated log, so their size must be bounded.
+"""
+OUTPUT_BYTES_MAX: Final = 4_096
+"""The maximum size of the stored check output. Consul uses the same limit by default."""
+BODY_CHARS_MAX: Final = 4_096
+"""The maximum length of a probe's request body.
+
+Every node stores a copy of the body, so the limit is low.
+"""
+HEADERS_MAX: Final = 32
+"""The maximum number of HTTP headers in a probe.
+
+Check definitions are stored in the replicated log, so their size must be bounded.
+"""
+HEADER_CHARS_MAX: Final = 8_192
+"""The maximum length of a header value. The limit leaves room for long access tokens."""
+INTERVAL_MS_MIN: Final = 1_000
+"""The shortest allowed probe interval.
+
+More frequent probes could overload the target. Consul has the same minimum.
+"""
+INTERVAL_MS_MAX: Final = 24 * 3_600_000
+"""The longest allowed probe interval.
+
+An interval of more than a day usually means that the user specified the wrong time unit.
+"""
+CHECK_TTL_MS_MIN: Final = 50
+"""The shortest allowed check TTL.
+
+With a shorter TTL, normal scheduling delays would be enough to make the check expire.
+"""
+CHECK_TTL_MS_MAX: Final = 3_650 * 24 * 3_600_000
+"""The longest check TTL, ten years.
+
+Clients can use such a large TTL for a check that should never expire.
+"""
+IN_A_ROW_MAX: Final = 100
+"""The maximum number of consecutive probe results that a check may require to change status.
+
+The limit applies to ``up_after`` and ``down_after``. With larger values, a check would almost never
+change its status.
+"""
+DEREGISTER_AFTER_MS_MAX: Final = CHECK_TTL_MS_MAX
+"""The longest allowed delay before a critical instance is deregistered.
+
+Ten years effectively means "never".
+"""
+NODE_CHARS_MAX: Final = 253
+"""The maximum length of a node name. Node names are usually host names, so the DNS limit applies.
+"""
+
+# Keys, lock sessions and events
+
+KEY_BYTES_MAX: Final = 4_096
+"""The maximum size of a key.
+
+The limit is high enough for deeply nested paths, and low enough that keys are cheap to compare and
+list.
+"""
+VALUE_BYTES_MAX: Final = 512 * 1024
+"""The maximum size of a value. Consul has the same default limit."""
+OPERATIONS_MAX: Final = 128
+"""The maximum number of operations in a transaction. Consul has the same limit."""
+LOCK_SESSION_CHARS_MAX: Final = 2_048
+"""The maximum combined length of a lock session's name, node and check ids.
+
+Lock sessions are part of every snapshot, so their size must be bounded.
+"""
+PAYLOAD_BYTES_MAX: Final = 512
+"""The maximum size of an event payload. It matches Consul's default limit for user events."""
+EVENT_TEXT_CHARS_MAX: Final = 512
+"""The maximum length of an event's name and filters.
+
+Events are stored in memory, so their size must be bounded.
+"""
+
+# Identities
+
+PATTERNS_MAX: Final = 256
+"""The maximum number of patterns in an identity's grants.
+
+Permission checks scan the patterns linearly, so the limit keeps those checks fast.
+"""
+PATTERN_CHARS_MAX: Final = 512
+"""The maximum length of a pattern.
+
+Identities are stored in the log and in snapshots, so their size must be bounded.
+"""
+
+# Native requests
+
+REQUEST_BYTES_MAX: Final = 1 << 20
+"""The maximum size of a frame that a node accepts from a client.
+
+The limit bounds the memory that the node needs to buffer input from one connection.
+"""
+COMMANDS_PER_WRITE_MAX: Final = 4096
+"""The maximum number of commands per write.
+
+Applying a write blocks the node's event loop, so a larger write would delay other clients.
+"""
+SESSION_CHARS_MAX: Final = 64
+"""The maximum length of a session id.
+
+The limit leaves room for a UUID. The id is stored with every instance, so longer ids would waste
+memory.
+"""
+CLIENT_CHARS_MAX: Final = 64
+"""The maximum length of a client id.
+
+The limit leaves room for a UUID. The id is stored with every write, so longer ids would bloat the
+log.
+"""
+DRAIN_MS_MAX: Final = 600_000
+"""The longest deadline that a drain request may specify.
+
+The limit prevents a node from waiting indefinitely for unresponsive watchers.
+"""
+
+# HTTP requests
+
+URL_BYTES_MAX: Final = 8192
+"""The maximum combined length of the URL path and query.
+
+The default request line limit in nginx has the same value.
+"""
+HEAD_BYTES_MAX: Final = 32_768
+"""The maximum total size of the request headers.
+
+The default limit in nginx is the same (four 8 KiB buffers).
+"""
+BODY_BYTES_MAX: Final = 1 << 20
+"""The default size limit for request bodies.
+
+The default ``client_max_body_size`` in nginx has the same value.
+"""
+HEADER_FIELDS_MAX: Final = 128
+"""The maximum number of headers in a request. Apache, Envoy and HAProxy allow about 100."""
+HEAD_TIMEOUT_S: Final = 10.0
+"""The timeout for receiving the request line and the headers, measured from their first byte.
+
+Clients send them in a few packets, so the timeout only needs to cover several retransmissions.
+"""

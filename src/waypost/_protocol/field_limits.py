@@ -1,0 +1,81 @@
+"""Check the size of every field of a command or request.
+
+The check follows the structure of the value instead of a list of known fields. A field without a
+limit of its own gets the default limit for its type, so a new command or field is never unbounded.
+Other rules, such as the syntax of a name, are checked by the code that knows the field.
+"""
+
+from collections.abc import Mapping, Sized
+from typing import Any, Final
+
+import msgspec
+
+from waypost import _limits
+from waypost._limits import ITEMS_MAX, NUMBER_MAX, STRING_CHARS_MAX
+from waypost.errors import Invalid
+from waypost.model import Instance, Query, validate_instance, validate_query
+
+_LENGTHS: Final = {
+    "external": _limits.NOTES_CHARS_MAX,
+    "key": _limits.KEY_BYTES_MAX,
+    "notes": _limits.NOTES_CHARS_MAX,
+    "operations": _limits.OPERATIONS_MAX,
+    # Long output is accepted, because the catalog truncates it.
+    "output": _limits.REQUEST_BYTES_MAX,
+    "payload": _limits.PAYLOAD_BYTES_MAX,
+    "service": _limits.SERVICE_CHARS_MAX,
+    "value": _limits.VALUE_BYTES_MAX,
+    "why": _limits.WHY_CHARS_MAX,
+}
+"""The maximum length of each field that does not use the default, by field name."""
+_ITEM_LENGTHS: Final = {"headers": _limits.HEADER_CHARS_MAX}
+"""The maximum length of the items in each list or map that does not use the default."""
+_DEFAULT_RANGE: Final = -1, NUMBER_MAX
+"""The range of a number. Many fields use -1 to mean that they are not set."""
+_RANGES: Final = {
+    # Consul clients may use all 64 bits of a key's flags.
+    "flags": (0, 2**64 - 1),
+    "time_ms": (-NUMBER_MAX, NUMBER_MAX),
+}
+
+
+def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
+    """Raise ``Invalid`` if a string, list, map or number anywhere in a struct is too large.
+
+    ``prefix`` is prepended to the field name in the error.
+    """
+    for name in value.__struct_fields__:
+        if field := getattr(value, name):
+            _validate(field, prefix, name, _LENGTHS)
+
+
+def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) -> None:
+    if isinstance(value, str):
+        _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "characters")
+    elif isinstance(value, int | float):
+        least, most = _RANGES.get(name, _DEFAULT_RANGE)
+        if not least <= value <= most:
+            raise Invalid(
+                f"The field {prefix}{name} is out of range. Use a number from 0 to {most}.",
+                field=prefix + name,
+            )
+    elif isinstance(value, Instance):
+        validate_instance(value)
+    elif isinstance(value, Query):
+        validate_query(value)
+    elif isinstance(value, msgspec.Struct):
+        validate_fields(value, "check." if name in ("check", "checks") else prefix)
+    elif isinstance(value, bytes):
+        _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "bytes")
+    else:
+        _validate_length(value, prefix + name, lengths.get(name, ITEMS_MAX), "entries")
+        for item in (*value, *value.values()) if hasattr(value, "values") else value:
+            _validate(item, prefix, name, _ITEM_LENGTHS)
+
+
+def _validate_length(value: Sized, field: str, limit: int, unit: str) -> None:
+    if len(value) > limit:
+        raise Invalid(
+            f"The field {field} has {len(value)} {unit}, but the limit is {limit}. Shorten it.",
+            field=field,
+        )
