@@ -288,7 +288,7 @@ def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
     frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in chunks]
 
     assert [len(frame[4]) for frame in frames[2:]] == [1_050, 0, 0, 0, 0]
-    assert [len(frame[5]) for frame in frames[1:]] == [256, 256, 256, 256, 26]
+    assert [len(frame[5]) for frame in frames[2:]] == [256, 256, 256, 256, 26]
     assert state(load(dump(feed.catalog))) == state(feed.catalog)
 
 

@@ -37,6 +37,8 @@ class NodeProcess:
         self._at = at
         self._options = options
         self.process: subprocess.Popen[str] | None = None
+        self.environment: dict[str, str] = {}
+        """Additional environment variables for the next start."""
         self.http = ""
         """The HTTP address as ``host:port``. It is set once the node is ready."""
         self.dns = ""
@@ -48,6 +50,7 @@ class NodeProcess:
         """Start the process. Call ``wait_ready`` to wait until it is listening."""
         # One node does without the compiled part, so that every cluster is a mixed one.
         environment = os.environ | ({"WAYPOST_PURE": "1"} if self.name == "b" else {})
+        environment |= self.environment
         command = [*self._at, sys.executable, "-m", "waypost", "serve", "--name", self.name]
         command += ["--data-dir", str(self.directory), "--http-port", "0", "--dns-port", "0"]
         command += ["--port", self.address.rsplit(":", 1)[1], *self._options]

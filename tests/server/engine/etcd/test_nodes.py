@@ -4,6 +4,8 @@ import asyncio
 
 from tests.server.engine.etcd.world import member, until
 
+from waypost._protocol.versions import NEWEST, V1, Build
+from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.settings import EtcdSettings
 
 
@@ -62,6 +64,19 @@ async def test_nodes_that_begin_at_once_begin_one_registry(settings: EtcdSetting
     assert len({each.part.log.keys.prefix for each in started}) == 1
     await until(lambda: all(len(s.node.engine.status.members) == 4 for s in started))
     await asyncio.gather(*(each.__aexit__(None, None, None) for each in nodes))
+
+
+async def test_nodes_learn_the_cluster_version_and_each_others_builds(
+    settings: EtcdSettings,
+) -> None:
+    async with member(settings, "a") as a, member(settings, "b") as b:
+        # A node from before cluster versions creates only its liveness key.
+        await a.part.client.txn([], [rpc.put(a.part.keys.living("old"), b"")])
+        builds = b.node.cluster_version.builds
+        await until(lambda: len(builds()) == 3 and b.node.catalog.version == NEWEST)
+
+        assert builds()["a"].max_cluster_version == NEWEST
+        assert builds()["old"] == Build("0.1.0", V1)
 
 
 async def test_a_node_over_etcd_is_ready_without_a_leader(settings: EtcdSettings) -> None:
