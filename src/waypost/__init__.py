@@ -56,6 +56,7 @@ _HOMES = {
     "Drained": "waypost._protocol.wire",
     "NodeStatus": "waypost._protocol.wire",
     "ServiceSummary": "waypost._protocol.wire",
+    "NodeProblem": "waypost._protocol.problems",
     "SiteStatus": "waypost._protocol.wire",
     "Build": "waypost._protocol.versions",
     "Candidate": "waypost.balance",

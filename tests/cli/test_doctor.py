@@ -8,7 +8,8 @@ from tests.cli.programs import World
 from waypost._cli import doctor
 from waypost._cli.doctor import Finding, Seen, judge_together, parse_members
 from waypost._protocol.addresses import Address
-from waypost._protocol.wire import ClusterState, MemberView, NodeStatus
+from waypost._protocol.problems import NodeProblem
+from waypost._protocol.wire import NodeStatus
 from waypost.errors import Invalid
 
 
@@ -31,19 +32,14 @@ def status(name: str, **other: object) -> NodeStatus:
         "connections": 0,
         "watchers": 0,
         "members": ["a", "b"],
+        "problems": [],
         **other,
     }
     return NodeStatus(**fields)  # type: ignore[arg-type]
 
 
-def seen(name: str, last_contact_ms: dict[str, int] | None = None, **other: object) -> Seen:
-    state = None
-    if last_contact_ms is not None:
-        members = [
-            MemberView(n, 1, "", "follower", True, 9, ms) for n, ms in last_contact_ms.items()
-        ]
-        state = ClusterState(name, "c1", "raft", 1, True, "a", 9, 9, members)
-    return Seen(name, "h:1", status(name, **other), state, 1.0)
+def seen(name: str, **other: object) -> Seen:
+    return Seen(name, "h:1", status(name, **other), None, 1.0)
 
 
 def states(found: list[Finding], check: str) -> list[str]:
@@ -51,7 +47,7 @@ def states(found: list[Finding], check: str) -> list[str]:
 
 
 def test_members_that_agree_are_well() -> None:
-    found = judge_together([seen("a", {"a": 0, "b": 30}), seen("b", {"a": 20, "b": 0})])
+    found = judge_together([seen("a"), seen("b")])
 
     assert {each.state for each in found} == {"good"}
 
@@ -63,8 +59,12 @@ def test_members_that_agree_are_well() -> None:
         ({"version": "0.9"}, "version", "poor"),
         ({"epoch": 2}, "epoch", "poor"),
         ({"leader": "b"}, "leader", "poor"),
-        ({"writable": False}, "writes at b", "bad"),
-        ({"writable": False, "unready_reason": "b hears nobody"}, "writes at b", "bad"),
+        (
+            {"problems": [NodeProblem("MemberDown", "error", "b cannot reach c")]},
+            "health of b",
+            "bad",
+        ),
+        ({"problems": [NodeProblem("SlowDisk", "warning", "b is slow")]}, "health of b", "poor"),
     ],
 )
 def test_members_that_differ_are_told_apart_with_a_remedy(
@@ -84,13 +84,17 @@ def test_a_cluster_that_nobody_leads_needs_mending() -> None:
     assert states(found, "leader") == ["bad"]
 
 
-@pytest.mark.parametrize("last_contact_ms", [-1, 60_000])
-def test_a_member_that_another_does_not_hear_is_named(last_contact_ms: int) -> None:
-    found = judge_together([seen("a", {"a": 0, "b": last_contact_ms}), seen("b")])
+def test_node_that_is_too_old_to_report_problems_is_not_rated_good() -> None:
+    found = judge_together([seen("a", problems=None), seen("b", problems=None, writable=False)])
 
-    (finding,) = [each for each in found if each.check == "peer connections"]
-    assert finding.state == "bad"
-    assert finding.what == "Node a has no contact with b."
+    assert states(found, "health of a") == ["poor"]
+    assert states(found, "health of b") == ["bad", "poor"]
+
+
+def test_registry_on_etcd_needs_no_leader() -> None:
+    found = judge_together([seen("a", engine="etcd", leader="")])
+
+    assert {each.state for each in found} == {"good", "note"}
 
 
 def test_no_cluster_findings_when_no_node_responds() -> None:

@@ -83,11 +83,6 @@ SLOW_MS: Final = 50.0
 The value is a third of the election timeout. With a higher latency, heartbeats may arrive too late
 to prevent an election.
 """
-CONTACT_TIMEOUT_MS: Final = 2_000
-"""How long a node may go without contact with a peer before a problem is reported.
-
-The timeout is many heartbeat intervals long, so a few lost heartbeats do not trigger a report.
-"""
 CLOCK_POOR_S: Final = 60
 """The clock skew above which a member is rated "poor".
 
@@ -159,10 +154,13 @@ def doctor(
     if data_dir is not None:
         found += [*check_disk(data_dir), check_data(data_dir)]
     registry = _registry(data_dir)
-    if members is None and registry is not None and registry.token:
+    if members is None and registry is not None:
         members = ",".join(map(str, registry.addresses))
     if members is not None:
         found += asyncio.run(check_members(parse_members(members), registry))
+    else:
+        text = "No cluster was checked. Pass --cluster or set $WAYPOST to check one."
+        found.append(Finding("cluster", "note", text))
     is_bad = any(each.state == "bad" for each in found)
     if output.is_for_people():
         rows = [
@@ -408,13 +406,17 @@ async def check_members(
     }
     others = (look(name, parse_addresses(address)[0], registry) for address, name in named.items())
     seen += await asyncio.gather(*others)
-    warned = [
-        Finding(f"member {each.name}", "poor", text)
-        for each in seen
-        for text in (each.status.warnings if each.status else ())
-    ]
     security = dict.fromkeys(finding for each in seen for finding in each.security)
-    return [*map(_judge_one, seen), *warned, *security, *judge_together(seen)]
+    return [*map(_judge_one, seen), *security, *judge_together(seen), *_check_coverage(seen)]
+
+
+def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:
+    """Report the members that were not queried because their addresses are unknown."""
+    members = {name for each in seen if each.status for name in each.status.members}
+    if missed := sorted(members - {each.name for each in seen}):
+        text = f"Did not check {', '.join(missed)}, because the member list is not available."
+        return [Finding("members", "poor", text, "Pass the address of every member to --cluster.")]
+    return []
 
 
 async def look(name: str, address: Address, registry: ConnectionString | None) -> Seen:
@@ -437,13 +439,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
             status = wire.decode_status(await connection.request(wire.STATUS))
             ms = (time.perf_counter() - began) * 1000
             security = await _check_security(connection, status, registry)
-            try:
-                body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
-                cluster = wire.decode_cluster_state(body)
-            except WaypostError:
-                # No cluster status is available if the node is standalone or its cluster has no
-                # leader.
-                cluster = None
+        cluster = await _member_list(connection)
     except TimeoutError:
         return Seen(
             name, str(address), unready_reason=f"The node did not respond within {TIMEOUT_S:g} s."
@@ -453,6 +449,15 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     finally:
         connection.abort("The check is complete.")
     return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
+
+
+async def _member_list(connection: Connection) -> ClusterState | None:
+    """Return the cluster's state, or None if the node has no peers or does not reveal them."""
+    with contextlib.suppress(TimeoutError, WaypostError):
+        async with asyncio.timeout(TIMEOUT_S):
+            body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
+            return wire.decode_cluster_state(body)
+    return None
 
 
 async def _check_security(
@@ -533,7 +538,7 @@ def _judge_one(seen: Seen) -> Finding:
 
 
 def judge_together(seen: Sequence[Seen]) -> list[Finding]:
-    """Check that the members report consistent state, accept writes and can reach each other."""
+    """Check that the members report consistent state and no problems."""
     up = {each.name: each.status for each in seen if each.status is not None}
     if not up:
         return []
@@ -550,7 +555,9 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
         compare("version", "poor", "Upgrade the nodes that run an older version."),
         compare("epoch", "poor", "Wait for the lagging nodes to catch up."),
     ]
-    if any(status.leader for status in up.values()):
+    if all(status.engine == "etcd" for status in up.values()):
+        found.append(Finding("leader", "note", "The log is in etcd, so there is no leader."))
+    elif any(status.leader for status in up.values()):
         found.append(
             compare(
                 "leader",
@@ -566,36 +573,22 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
         found.append(
             Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
         )
-    for name, status in up.items():
-        # Older nodes do not report why they reject writes, so fall back to a generic message.
-        if not status.writable:
-            unready_reason = status.unready_reason or f"Node {name} does not accept writes."
-            remedy = (
-                "Make sure that the node can reach a majority of the members and has free "
-                "disk space."
-            )
-            found.append(Finding(f"writes at {name}", "bad", unready_reason, remedy))
-    return found + _check_contacts([each.cluster for each in seen if each.cluster is not None])
+    return found + [finding for each in up.values() for finding in _judge_problems(each)]
 
 
-def _check_contacts(states: Sequence[ClusterState]) -> list[Finding]:
-    """Report the members that have had no recent contact with a voting peer."""
-    found: list[Finding] = []
-    for state in states:
-        away = [
-            member.name
-            for member in state.members
-            if member.votes
-            and member.name != state.node
-            and not 0 <= member.last_contact_ms <= CONTACT_TIMEOUT_MS
-        ]
-        if away:
-            text = f"Node {state.node} has no contact with {', '.join(away)}."
-            remedy = "Allow traffic to the native port between these nodes, in both directions."
-            found.append(Finding("peer connections", "bad", text, remedy))
-    if states and not found:
-        nodes = ", ".join(state.node for state in states)
-        found.append(
-            Finding("peer connections", "good", f"All voting peers are reachable from {nodes}.")
+def _judge_problems(status: NodeStatus) -> list[Finding]:
+    """Convert the problems that a node reports into findings."""
+    check = f"health of {status.node}"
+    findings = [
+        Finding(
+            check,
+            "bad" if problem.is_failure else "poor",
+            problem.message,
+            problem.kind and f"See Waypost{problem.kind} in docs/runbook.md.",
         )
-    return found
+        for problem in status.all_problems()
+    ]
+    if status.problems is None:
+        text = "This node is too old to report its peer connections, snapshots and replication."
+        return [*findings, Finding(check, "poor", text, "Upgrade the node.")]
+    return findings or [Finding(check, "good", "The node reports no problems.")]

@@ -6,7 +6,7 @@
     3    The registry is unreachable or unavailable, and no result is cached.
     4    The registry rejected the request, and a retry would fail too.
     5    The command ran but found a problem, such as an unconfirmed drain, a failed demo or
-         doctor check, or a node that does not accept writes.
+         doctor check, or a node that reports an error.
     64   The command line is invalid.
     65   The data on disk is corrupt or was written by a newer version.
     70   A disk failure or an internal error stopped the node. It recovers on restart.

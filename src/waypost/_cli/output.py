@@ -16,6 +16,7 @@ from waypost._cli.terminal import visible, visible_json
 from waypost._protocol.health_checks import CheckStatus
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
+from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, Record
 
 if TYPE_CHECKING:
@@ -137,6 +138,11 @@ def print_line(*cells: "str | Text") -> None:
     console = Console(highlight=False, soft_wrap=True)
     shown = (visible(cell) if isinstance(cell, str) else cell for cell in cells if cell)
     console.print(*shown, sep="  ", markup=False)
+
+
+def problem_color(problem: NodeProblem) -> str:
+    """Return the color in which to show a problem."""
+    return "red" if problem.is_failure else "yellow"
 
 
 def print_warning(unready_reason: str) -> None:

@@ -8,7 +8,7 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, shown_server
-from waypost._cli.terminal import echo
+from waypost._cli.terminal import echo, visible
 from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import SiteStatus
 
@@ -110,19 +110,22 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
 @click.command(short_help="Show the status of a node.")
 @client_command("get the status")
 async def status(registry: "waypost.Registry") -> int:
-    """Show the status of a node, including its leader, catalog size and any warnings.
+    """Show the status of a node, including its leader, catalog size and any problems.
 
     \b
-    Exit codes: 0 the node accepts writes, 5 it does not (the reason is printed).
+    Exit codes: 0 nothing is broken (there may be warnings), 5 the node does not accept writes
+    or reports an error.
     """
     node = await registry.status()
-    shown = msgspec.structs.asdict(node)
+    problems = node.all_problems()
+    shown = msgspec.structs.asdict(node) | {"problems": problems}
     if not node.sites:
         del shown["site"], shown["sites"]
     if output.is_for_people():
         del (
             shown["unready_reason"],
             shown["warnings"],
+            shown["problems"],
             shown["wall_ms"],
             shown["has_users_certificate"],
         )
@@ -138,11 +141,11 @@ async def status(registry: "waypost.Registry") -> int:
         rows = [(labels.get(key, key.replace("_", " ")), _text(shown[key])) for key in shown]
         rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
         output.print_table(("", shown_server(click.get_current_context().params["server"])), rows)
-        for text in (node.unready_reason, *node.warnings):
-            output.print_warning(text)
+        for problem in problems:
+            click.secho(visible(problem.message), fg=output.problem_color(problem), bold=True)
     else:
         output.print_json(msgspec.Raw(status_json_view(msgspec.json.encode(shown))))
-    return exits.OK if node.writable else exits.NOT_AS_WANTED
+    return exits.NOT_AS_WANTED if any(each.is_failure for each in problems) else exits.OK
 
 
 def _site_text(site: SiteStatus) -> str:

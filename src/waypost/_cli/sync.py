@@ -150,7 +150,9 @@ async def run_until_stopped(work: "Sync") -> None:
     work.on_ready = lambda source, to: report(
         {"event": "ready", "from": source.name, "to": to.name}
     )
-    work.on_warnings = lambda warnings: report({"event": "warnings", "warnings": warnings})
+    work.on_warnings = lambda warnings: report(
+        {"event": "warnings", "warnings": warnings, "is_failing": work.is_failing}
+    )
     running = asyncio.create_task(work.run())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, running.cancel)

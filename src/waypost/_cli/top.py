@@ -86,6 +86,11 @@ def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
     return Group(
         styled(f"{head}  {counts}", "bold"),
         state,
+        *(
+            styled(each.message, output.problem_color(each))
+            for each in status.all_problems()
+            if each.message != status.unready_reason
+        ),
         _table(("MEMBER", "ROLE", "LAG"), members),
         _table(("SERVICE", "USABLE", "HEALTH"), services),
         _table(HEADINGS, rows_of(changes[::-1], with_service=True)[::-1]),

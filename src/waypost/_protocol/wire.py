@@ -15,6 +15,7 @@ import msgspec
 from waypost._protocol.commands import ClientCommand, Outcome
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.identities import AuthMode, Grants
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
 from waypost.model import (
     PLAIN_QUERY,
@@ -457,7 +458,7 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     unready_reason: str = msgspec.field(default="", name="trouble")
     """A sentence that explains why the node rejects writes, or "" if it accepts them."""
     warnings: list[str] = []
-    """Problems that need an operator's attention soon, such as an expiring certificate."""
+    """The messages of the ``problems`` that are not critical. Older clients only read this list."""
     mode: AuthMode = "open"
     wall_ms: int = 0
     """The node's wall clock, as Unix time."""
@@ -473,10 +474,20 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     site: str = ""
     """The name of the local site, or "" if the node does not watch any remote sites."""
     sites: list[SiteStatus] = []
+    problems: list[NodeProblem] | None = None
+    """The node's current problems, the most severe first, or None for an older node."""
     cluster_version: int = 0
     """The cluster version, or 0 if the node is too old to report it."""
     builds: dict[str, Build] = {}
     """The build of this node and of each node that it is in contact with, by name."""
+
+    def all_problems(self) -> list[NodeProblem]:
+        """Return ``problems``, or the equivalent of an older node's status fields."""
+        if self.problems is not None:
+            return self.problems
+        reason = self.unready_reason or f"Node {self.node} does not accept writes."
+        critical = [] if self.writable else [NodeProblem("", "critical", reason)]
+        return critical + [NodeProblem("", "warning", text) for text in self.warnings]
 
 
 ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch", "upgrade"]

@@ -16,6 +16,7 @@ import msgspec
 
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.startup import open_node
@@ -35,6 +36,7 @@ from waypost._server.pki.server_certificate import ServerCertificate, SignedByRe
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.runner import CheckRunner
 from waypost._server.probes.script_probe import Scripts
+from waypost._server.registry.diagnostics.monitor import Monitor
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.securing import wait_until_secured
@@ -234,6 +236,7 @@ class Server:
         self._context = ListenerContext(
             config, self.node, self.registry, port, client_certificates, self.addresses
         )
+        Monitor(self.node)
         native = NativeListener(self._context)
         self.native = native.server
         await self._start_listeners([native])
@@ -245,6 +248,7 @@ class Server:
         await self._start_listeners(client_listeners(self._context))
         await self._open_secured_ports()
         self._securing = asyncio.create_task(self._follow_securing())
+        self.node.problems.watch(self._securing, "task that opens the TLS ports")
 
     async def _wait_for_peers(self) -> None:
         """Wait until the node has data or has confirmed that the registry is empty."""
@@ -263,7 +267,10 @@ class Server:
             try:
                 await self._open_secured_ports()
             except OSError as error:
-                log.error("Cannot open a TLS port (%s). Restart this node with a free port.", error)
+                message = f"Cannot open a TLS port ({error}). Restart this node with a free port."
+                self.node.problems.add_permanent(
+                    NodeProblem("ComponentDown", "error", message, "TLS")
+                )
             await has_changed.wait()
             has_changed.clear()
 
@@ -293,7 +300,7 @@ class Server:
             self.registry.count_also(
                 lambda: [Metric(name, "gauge", help_, [({}, round(certificate.left_s()))])]
             )
-            self.node.on_status.append(certificate.warnings)
+            self.node.problems.add(certificate.problems)
 
 
 def _certificate_names(config: ServerConfig) -> set[str]:

@@ -15,6 +15,7 @@ import msgspec
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import AuthMode
+from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.pki.client_certificates import ClientCertificates
@@ -235,7 +236,7 @@ class OperatorListener(Listener):
     def __init__(self, context: ListenerContext, http: "HttpServer | None") -> None:
         from waypost._server.api.http_server.operators import OperatorServer
 
-        self._config = context.config
+        self._config, self._problems = context.config, context.node.problems
         self.server = OperatorServer(context.node, context.addresses["native"], http)
 
     async def start(self) -> None:
@@ -245,10 +246,12 @@ class OperatorListener(Listener):
                 config.node.data_dir, is_default=config.native_port == NATIVE_PORT
             )
         except OSError as error:  # Some file systems do not support sockets.
-            log.warning(
-                "Cannot create the operator socket: %s. Pass --secret-file to admin commands.",
-                error,
+            message = (
+                f"Cannot create the operator socket ({error}). Pass --secret-file to admin "
+                "commands."
             )
+            log.warning("%s", message)
+            self._problems.add_permanent(NodeProblem("ComponentDown", "warning", message, "socket"))
 
     async def stop(self) -> None:
         self.server.stop()

@@ -28,9 +28,9 @@ class World:
         self.staged: list[tuple[int, SnapshotMeta, Epoch]] = []
         self.chunks_sent = 0
         self.is_lost: Callable[[int, bytes], bool] = lambda kind, body: False
-        self.sending = SnapshotSender(self.theirs, self._to_taker, self._sent)
+        self.sending = SnapshotSender(self.theirs, self._to_taker, self._sent, str)
         self.taking = SnapshotReceiver(
-            self.ours, self._to_sender, lambda *output: self.staged.append(output)
+            self.ours, self._to_sender, lambda *output: self.staged.append(output), str
         )
 
     def _to_taker(self, nid: int, kind: int, body: bytes) -> bool:

@@ -104,7 +104,7 @@ async def test_a_failed_fsync_ends_the_node_and_acknowledges_nothing() -> None:
         await world.register(3)
     assert world.registry.is_ready() == (
         False,
-        "The disk is full or failing, so this node is read-only.",
+        "This node has failed and is read-only. Check its log and restart it.",
     )
     assert await world.state() == {"o-1": "1"}
     await world.node.stop()

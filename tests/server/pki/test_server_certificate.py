@@ -74,7 +74,7 @@ def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_chan
     clock.now_s += 2
     third = certificate.shown()
     assert third is not second
-    assert certificate.warnings() == []
+    assert certificate.problems() == []
     clock.now_s -= 400 * DAY_S  # it was wrong, and is set right
     assert certificate.shown() is not third
 
@@ -91,11 +91,11 @@ def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Pat
     Path(files[1]).write_bytes(old_key)
     clock.now_s += 2
     assert shown(certificate.context(), "localhost", AUTHORITY_PEM) == before
-    assert "does not match" in certificate.warnings()[0]
+    assert "does not match" in certificate.problems()[0].message
     Path(files[1]).write_bytes(new_key)
     clock.now_s += 2
     assert shown(certificate.context(), "localhost", AUTHORITY_PEM) != before
-    assert certificate.warnings() == []
+    assert certificate.problems() == []
 
 
 @pytest.mark.parametrize(
@@ -106,8 +106,8 @@ def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
 ) -> None:
     certificate = ServerCertificate(UsersFiles(*write_own(tmp_path, in_days(days))))
 
-    assert bool(certificate.warnings()) == bool(warning)
-    assert warning in "".join(certificate.warnings())
+    assert bool(certificate.problems()) == bool(warning)
+    assert warning in "".join(each.message for each in certificate.problems())
 
 
 @pytest.mark.parametrize("broken", ["cert.pem", "key.pem"])

@@ -349,10 +349,11 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     if is_insecure and server.node.catalog.mode != "open":
         warn("Ignoring --insecure because this registry is already secured.")
     await _print_ready(server, data_dir)
-    tasks = [asyncio.create_task(_back_up(server))]
+    watch = server.node.problems.watch
+    tasks = [watch(asyncio.create_task(_back_up(server)), "scheduled backup")]
     for arguments in click.get_current_context().meta["syncs"]:
         sync = OwnedSync(server.node, server.native_address, arguments)
-        tasks.append(asyncio.create_task(sync.run()))
+        tasks.append(watch(asyncio.create_task(sync.run()), "sync"))
     _notify_systemd("READY=1")
     await stopping.wait()
     _notify_systemd("STOPPING=1")

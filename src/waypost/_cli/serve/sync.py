@@ -18,6 +18,7 @@ import click
 import msgspec
 
 from waypost._protocol.connection_string import without_token
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._server.registry.node import Node
 
 log = logging.getLogger("waypost.sync")
@@ -50,6 +51,7 @@ _CHILD: Final = "from waypost._cli.sync import run_as_child; run_as_child()"
 
 class _Event(msgspec.Struct, frozen=True):
     warnings: list[str] | None = None
+    is_failing: bool = False
 
 
 def take_syncs(options: dict[str, Any]) -> list[list[str]]:
@@ -86,7 +88,12 @@ class OwnedSync:
         self._node, self._arguments = node, arguments
         self._operator = OperatorServer(node, native_address, None)
         self._warnings: list[str] = []
-        node.on_status.append(lambda: [f"Sync: {each}" for each in self._warnings])
+        self._is_failing = False
+        node.problems.add(self._problems)
+
+    def _problems(self) -> list[NodeProblem]:
+        severity: Severity = "error" if self._is_failing else "warning"
+        return [NodeProblem("SyncFailing", severity, f"Sync: {each}") for each in self._warnings]
 
     async def run(self) -> None:
         while True:
@@ -100,6 +107,7 @@ class OwnedSync:
                             f"({error})."
                         )
                     ]
+                    self._is_failing = True
                     log.error("%s", self._warnings[0])
                     await asyncio.sleep(RESTART_S)
                 self._warnings = []
@@ -137,8 +145,9 @@ class OwnedSync:
                         line = await child.stdout.readline()
                     if not line:
                         raise ChildProcessError(f"exit code {await child.wait()}")
-                    warnings = msgspec.json.decode(line, type=_Event).warnings
-                    self._warnings = self._warnings if warnings is None else warnings
+                    event = msgspec.json.decode(line, type=_Event)
+                    if event.warnings is not None:
+                        self._warnings, self._is_failing = event.warnings, event.is_failing
         finally:
             with suppress(ProcessLookupError):
                 child.kill()

@@ -67,8 +67,8 @@ CallHandler = Callable[[int, bytes], Awaitable[bytes]]
 class PeerCalls:
     """The outgoing and incoming peer calls of one node."""
 
-    def __init__(self, send: Send) -> None:
-        self._send = send
+    def __init__(self, send: Send, name_of: Callable[[int], str]) -> None:
+        self._send, self._name_of = send, name_of
         self._handlers: dict[str, CallHandler] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -87,11 +87,15 @@ class PeerCalls:
         self._waiting[request_id] = (nid, future)
         try:
             if not self._send(nid, CALL, peer_frames.encode(PeerCall(request_id, method, body))):
-                raise Unavailable(f"Node {nid:08x} is unreachable. Try again in a moment.")
+                raise Unavailable(
+                    f"Node {self._name_of(nid)} is unreachable. Try again in a moment."
+                )
             async with asyncio.timeout(within_s):
                 return await future
         except TimeoutError:
-            raise Unavailable(f"Node {nid:08x} did not respond within {within_s:g} s.") from None
+            raise Unavailable(
+                f"Node {self._name_of(nid)} did not respond within {within_s:g} s."
+            ) from None
         finally:
             del self._waiting[request_id]
 
@@ -121,7 +125,7 @@ class PeerCalls:
         for called, future in self._waiting.values():
             if called == nid and not future.done():
                 future.set_exception(
-                    Unavailable(f"Node {nid:08x} disconnected before it responded.")
+                    Unavailable(f"Node {self._name_of(nid)} disconnected before it responded.")
                 )
 
     def close(self) -> None:
@@ -159,7 +163,9 @@ class PeerCalls:
         except WaypostError as error:
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, error))
         except Exception:  # The calling node must get a response even after an unexpected error.
-            log.exception("The call %r from node %08x failed unexpectedly.", call.method, src)
+            log.exception(
+                "The call %r from node %s failed unexpectedly.", call.method, self._name_of(src)
+            )
             mistake = Unavailable(
                 f"The peer call {call.method!r} failed on the remote node. Check that node's log."
             )

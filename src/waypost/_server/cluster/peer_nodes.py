@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 
 import msgspec
@@ -15,6 +15,7 @@ from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import LOAD, RENEW, RESPONSE_TIMEOUT_S, SEEN, PeerCalls
+from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost._server.engine.member_engine import MemberEngine
@@ -69,16 +70,22 @@ class Cluster:
         self._clock = clock
         self._addresses = addresses
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
-        self.calls = PeerCalls(self.peers.send)
+        self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self.membership = Membership(me, engine, self.peers, self.calls, self.security, clock=clock)
-        self._snapshot_sender = SnapshotSender(snapshots, self.peers.send, engine.snapshot_sent)
+        self._snapshot_sender = SnapshotSender(
+            snapshots, self.peers.send, engine.snapshot_sent, self.name_of
+        )
         self._snapshot_receiver = SnapshotReceiver(
-            snapshots, self.peers.send, engine.snapshot_staged
+            snapshots, self.peers.send, engine.snapshot_staged, self.name_of
         )
         self._snapshot_receiver.is_allowed = lambda: not engine.is_taking_snapshot
         self._rebalance = ClientRebalance()
-        self._tasks = [asyncio.create_task(self.security.keep_recording())]
+        health = PeerHealth(engine, self.peers, self.calls, clock)
+        node.problems.add_readiness(health.problems)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._start(self.security.keep_recording(), "recording of node keys")
+        self._start(health.run(), "monitoring of the members")
         self.serve = self.calls.serve
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
@@ -91,7 +98,10 @@ class Cluster:
 
     def join(self) -> None:
         """Start a task that sends a join request once this node has caught up with the log."""
-        self._tasks.append(asyncio.create_task(self.membership.join()))
+        self._start(self.membership.join(), "request to join the cluster")
+
+    def _start(self, work: Coroutine[object, None, None], name: str) -> None:
+        self._tasks.append(self._node.problems.watch(asyncio.create_task(work), name))
 
     async def close(self) -> None:
         """Stop the background tasks and close all peer connections."""
@@ -106,6 +116,14 @@ class Cluster:
     async def hand_over(self) -> None:
         """Transfer leadership to another node if this node is the leader."""
         await self.membership.hand_over()
+
+    def name_of(self, nid: int) -> str:
+        """Return the name of a node for use in messages, or its id if no name is known."""
+        status = self._engine.member_status
+        known = self.peers.hello_of(nid) or (
+            status.epoch.sources | status.peers | status.epoch.members
+        ).get(nid)
+        return f"{nid:08x}" if known is None else known.name
 
     async def call_owner(self, name: str, session: str) -> None:
         """Forward a session renewal to the node that owns the session."""
@@ -295,10 +313,9 @@ class Cluster:
                 self._rebalance.reported(hello.address, clients, self._clock())
         elif kind != PEER_PING:
             log.debug(
-                "Ignoring a frame of unknown kind %d from node %08x, which may run a newer "
-                "version.",
+                "Ignoring a frame of unknown kind %d from node %s, which may run a newer version.",
                 kind,
-                src,
+                self.name_of(src),
             )
 
     def peer_came(self, src: int) -> None:

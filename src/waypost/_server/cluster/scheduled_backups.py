@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
 from waypost._server.registry.metrics import Metric
@@ -48,24 +49,41 @@ class ScheduledBackups:
         self._node, self._registry = node, registry
         self._folder, self._every_s = folder, every_s
         self._prefix = f"{node.cluster}-{node.name}-"
-        self._saved_s = 0.0
+        self._saved_s = time.monotonic()
+        """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
+        self._has_looked = False
         self._last_error = ""
         registry.count_also(self._metrics)
-        node.on_status.append(lambda: [self._last_error] if self._last_error else [])
+        node.problems.add(self._problems)
 
     async def run(self) -> None:
         PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
         while True:
             try:
-                known = await asyncio.to_thread(self._known)
-                self._saved_s = max((each.timestamp() for each in known), default=0)
-                await asyncio.sleep(min(self._saved_s - time.time(), 0) + self._every_s)
+                if not self._has_looked:
+                    self._saved_s = time.monotonic() - await asyncio.to_thread(self._age_on_disk_s)
+                    self._has_looked = True
+                await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
-                self._last_error = ""
+                self._saved_s, self._last_error = time.monotonic(), ""
             except (OSError, WaypostError) as error:
                 self._last_error = f"Could not save a backup in {self._folder}: {error}"
                 log.error("%s", self._last_error)
                 await asyncio.sleep(min(RETRY_S, self._every_s))
+
+    def _age_on_disk_s(self) -> float:
+        """Return the age of the newest backup file, or the interval if a backup is due at once.
+
+        Files that are dated in the future are ignored, because their real age is unknown.
+        """
+        ages_s = [time.time() - each.timestamp() for each in self._known()]
+        return min((age_s for age_s in ages_s if age_s >= 0), default=self._every_s)
+
+    def _problems(self) -> list[NodeProblem]:
+        age_s, message = time.monotonic() - self._saved_s, self._last_error
+        if not message and age_s > 2 * self._every_s + RETRY_S:
+            message = f"The latest backup is {age_s:.0f} s old. Check the disk of {self._folder}."
+        return [NodeProblem("BackupOverdue", "error", message)] if message else []
 
     def _known(self) -> dict[datetime, Path]:
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
@@ -77,6 +95,7 @@ class ScheduledBackups:
     async def _save(self) -> None:
         part = self._folder / f".{self._prefix}part"
         _, chunks = await self._registry.backup("linearizable")
+        await asyncio.to_thread(self._folder.mkdir, 0o700, parents=True, exist_ok=True)
         try:
             part.unlink(missing_ok=True)
             with os.fdopen(
@@ -108,7 +127,7 @@ class ScheduledBackups:
                 "waypost_backup_age_seconds",
                 "gauge",
                 "Seconds since the last verified backup.",
-                [({}, time.time() - self._saved_s)],
+                [({}, time.monotonic() - self._saved_s)],
             ),
             Metric(
                 "waypost_backup_interval_seconds",

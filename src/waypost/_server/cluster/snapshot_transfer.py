@@ -75,7 +75,10 @@ Staged = Callable[[int, SnapshotMeta, Epoch], None]
 class SnapshotSender:
     """The outgoing snapshot transfers of this node, at most one per peer."""
 
-    def __init__(self, store: SnapshotStore, send: Send, on_sent: Sent) -> None:
+    def __init__(
+        self, store: SnapshotStore, send: Send, on_sent: Sent, name_of: Callable[[int], str]
+    ) -> None:
+        self._name_of = name_of
         self._store = store
         self._send = send
         self._on_sent = on_sent
@@ -87,7 +90,7 @@ class SnapshotSender:
         if nid in self._transfers:
             return
         self._last_stream += 1
-        out = _OutgoingSnapshot(self._store, self._send, nid, self._last_stream)
+        out = _OutgoingSnapshot(self._store, self._send, nid, self._name_of(nid), self._last_stream)
         self._transfers[nid] = out
         out.task = asyncio.get_running_loop().create_task(self._run(out, index))
 
@@ -97,7 +100,7 @@ class SnapshotSender:
             await out.run()
             ok = True
         except (WaypostError, OSError) as error:
-            log.warning("Failed to send a snapshot to node %08x: %s", out.nid, error)
+            log.warning("Failed to send a snapshot to node %s: %s", self._name_of(out.nid), error)
         finally:
             del self._transfers[out.nid]
         self._on_sent(out.nid, index, ok)
@@ -130,8 +133,8 @@ class SnapshotSender:
 class _OutgoingSnapshot:
     """The sender's side of one transfer."""
 
-    def __init__(self, store: SnapshotStore, send: Send, nid: int, stream: int) -> None:
-        self.nid = nid
+    def __init__(self, store: SnapshotStore, send: Send, nid: int, name: str, stream: int) -> None:
+        self.nid, self._name = nid, name
         self.stream = stream
         self.task: asyncio.Task[None]
         self._store = store
@@ -164,7 +167,7 @@ class _OutgoingSnapshot:
         offer = peer_frames.encode(begin)
         reader = _ChunkReader(chunks)
         await self._offer(offer)
-        log.info("Sending the snapshot at index %d to node %08x.", snap.index, self.nid)
+        log.info("Sending the snapshot at index %d to node %s.", snap.index, self._name)
         offset = await asyncio.to_thread(reader.skip_to, self._wanted)
         while self._done is None:
             data = await asyncio.to_thread(reader.take)
@@ -251,7 +254,10 @@ class _ChunkReader:
 class SnapshotReceiver:
     """Receives snapshots from peers, one at a time."""
 
-    def __init__(self, store: SnapshotStore, send: Send, on_staged: Staged) -> None:
+    def __init__(
+        self, store: SnapshotStore, send: Send, on_staged: Staged, name_of: Callable[[int], str]
+    ) -> None:
+        self._name_of = name_of
         self._store = store
         self._send = send
         self._on_staged = on_staged
@@ -293,7 +299,9 @@ class SnapshotReceiver:
             try:
                 await self._take(src, kind, body)
             except (WaypostError, OSError) as error:
-                log.warning("Failed to receive a snapshot from node %08x: %s", src, error)
+                log.warning(
+                    "Failed to receive a snapshot from node %s: %s", self._name_of(src), error
+                )
                 await self._drop(str(error))
 
     async def _take(self, src: int, kind: int, body: bytes) -> None:
@@ -332,7 +340,7 @@ class SnapshotReceiver:
         epoch = decode_epoch(begin.epoch)
         writer = await asyncio.to_thread(self._store.begin, snap, epoch)
         self._incoming = _IncomingSnapshot(src, begin.stream, snap, epoch, writer)
-        log.info("Receiving the snapshot at index %d from node %08x.", snap.index, src)
+        log.info("Receiving the snapshot at index %d from node %s.", snap.index, self._name_of(src))
         self._want(self._incoming)
 
     def _want(self, incoming: "_IncomingSnapshot") -> None:

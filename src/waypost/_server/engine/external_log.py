@@ -4,10 +4,12 @@ An external log has no leader, so every node appends directly. ``etcd.external_l
 implementation.
 """
 
+from collections.abc import Iterator
 from typing import Protocol
 
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.epochs.member import MemberStatus
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
 
 
@@ -47,6 +49,10 @@ class ExternalLog(Protocol):
     @property
     def builds(self) -> dict[str, Build]:
         """The build of each node that is connected to the log, by name."""
+        ...
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the current problems of the log."""
         ...
 
     def pump(self) -> bool:

@@ -6,7 +6,7 @@ of the disk thread, the peer connections, the event loop timers and the errors r
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Concatenate, Final, ParamSpec
 
 from waypost._consensus.core.contract import FOREVER, Done, SnapshotMeta, Write
@@ -14,6 +14,7 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
@@ -189,6 +190,18 @@ class MemberEngine:
         if self._disk is not None:
             return self._disk.syncs, self._disk.seconds
         return (0, 0.0) if self._external is None else self._external.syncs
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the current problems of the log and its storage."""
+        if self._failure is not None:
+            message = "This node has failed and is read-only. Check its log and restart it."
+            yield NodeProblem("ComponentDown", "critical", message, "log")
+        if not self._writable:
+            message = "The disk is full or failing, so this node is read-only. Free up some space."
+            yield NodeProblem("DiskFull", "critical", message)
+        if self._external is not None:
+            yield from self._external.problems()
+        yield from self._snapshots.problems()
 
     # Requests from the local node
 

@@ -22,6 +22,7 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.driver import Driver
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
+from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.registry.engine import Sink
@@ -40,6 +41,10 @@ _PAUSE_S: Final = 2.0
 Without this pause, a high write rate would cause back-to-back snapshots. The pause ends early once
 the log has grown by four times ``SNAPSHOT_LOG_BYTES_MIN``.
 """
+RETRY_S: Final = 5.0
+"""The minimum delay before a failed snapshot is retried, so that a repair is noticed quickly."""
+_RETRY_FACTOR: Final = 20
+"""The delay before a retry as a multiple of the failed attempt, which limits retries to 5% CPU."""
 _TURN_S_MAX: Final = 0.015
 """The maximum CPU time to spend encoding a snapshot before yielding to the event loop.
 
@@ -105,9 +110,21 @@ class OwnSnapshots:
         self._run = run
         self._task: asyncio.Task[None] | None = None
         self._size = 0
-        self._rests_until_s = 0.0
+        self._began_s = self._rests_until_s = 0.0
+        self._retry: asyncio.TimerHandle | None = None
         self._compacted = 0
         self._staged: list[bytes] | None = None
+        self._failure = ""
+        """The reason why the latest snapshot failed, or "" if it succeeded."""
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield a problem if the latest snapshot failed."""
+        if self._failure:
+            message = (
+                f"The latest snapshot failed, so the log keeps growing ({self._failure}). Check "
+                "the free space and the permissions of the data directory."
+            )
+            yield NodeProblem("SnapshotFailing", "error", message)
 
     @property
     def is_writing(self) -> bool:
@@ -138,8 +155,9 @@ class OwnSnapshots:
         """
         driver = self._driver
         is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
+        has_grown = driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size // 5)
         return (
-            driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size // 5)
+            (has_grown or bool(self._failure))
             and (is_overdue or time.monotonic() >= self._rests_until_s)
             and self._storage is not None
             and not self.is_writing
@@ -149,7 +167,7 @@ class OwnSnapshots:
     def begin(self) -> "asyncio.Task[None]":
         """Return a task that writes a durable snapshot and then truncates the log."""
         if self._task is None:
-            self._driver.applied_bytes = 0
+            self._driver.applied_bytes, self._began_s = 0, time.monotonic()
             # Capture the log position and the state now, because more entries may be applied before
             # the task runs. The position must come from the driver. The state's revision can lag
             # behind, because entries that change nothing do not increase it.
@@ -161,9 +179,18 @@ class OwnSnapshots:
 
     def _done(self, task: "asyncio.Task[None]") -> None:
         self._task = None
-        if not task.cancelled() and (error := task.exception()) is not None:
-            # The log is still complete, so a failed snapshot wastes space but loses no data.
-            log.error("The snapshot failed, so the log was not truncated: %s", error)
+        if task.cancelled():
+            return
+        # The log is still complete, so a failed snapshot wastes space but loses no data.
+        error = task.exception()
+        self._failure = "" if error is None else str(error) or repr(error)
+        if self._failure:
+            delay_s = max(RETRY_S, _RETRY_FACTOR * (time.monotonic() - self._began_s))
+            self._rests_until_s = time.monotonic() + delay_s
+            if self._retry is not None:
+                self._retry.cancel()
+            # An idle single node has no other timer. Add a margin, because timers can fire early.
+            self._retry = asyncio.get_running_loop().call_later(delay_s + 0.1, self._run)
 
     async def _write(self, snap: SnapshotMeta, epoch: Epoch, chunks: Iterator[bytes]) -> None:
         storage, disk = self._storage, self._disk
@@ -205,6 +232,8 @@ class OwnSnapshots:
 
     async def close(self) -> None:
         """Cancel the snapshot that is being written, if any."""
+        if self._retry is not None:
+            self._retry.cancel()
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)

@@ -23,6 +23,7 @@ from waypost._protocol.certificates import (
     registry_certificate,
     server_certificate,
 )
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.private_files import load_chain
 from waypost.errors import Invalid
@@ -188,15 +189,20 @@ class ServerCertificate:
         """Return the number of seconds until the certificate expires."""
         return self.shown().ends_s - self._now()
 
-    def warnings(self) -> list[str]:
-        """Return warnings about an upcoming expiry or a failed reload."""
+    def problems(self) -> list[NodeProblem]:
+        """Return a problem if the certificate expires soon or could not be reloaded."""
         left_s = self.left_s()
-        if left_s > WARN_S:
-            return [self._last_error] if self._last_error else []
-        when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"
-        return [
-            f"The certificate for HTTPS and xDS {when}. Replace the --tls-cert and --tls-key files."
-        ]
+        message = self._last_error
+        if left_s <= WARN_S:
+            when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"
+            message = (
+                f"The certificate for HTTPS and xDS {when}. Replace the --tls-cert and --tls-key "
+                "files."
+            )
+        severity: Severity = "warning" if left_s > 0 else "error"
+        return (
+            [NodeProblem("CredentialEnding", severity, message, "certificate")] if message else []
+        )
 
     def _refresh(self) -> None:
         now_s = self._now()

@@ -5,6 +5,7 @@ from typing import Protocol
 
 from waypost._protocol.commands import Command, Outcome, RaiseVersion, encode_part
 from waypost._protocol.exact_version import exact_version
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import NEWEST, Build
 from waypost._protocol.wire import Outcomes
 from waypost._server.catalog.state import Catalog
@@ -93,7 +94,7 @@ class ClusterVersion:
             )
         unwrap((await write([RaiseVersion(NEWEST)])).outcomes[0])
 
-    def warnings(self) -> list[str]:
+    def problems(self) -> list[NodeProblem]:
         """Describe an upgrade that has been started but not finished."""
         builds, version = self.builds(), self._node.catalog.version
         warning = ""
@@ -105,7 +106,7 @@ class ClusterVersion:
                 f"All nodes support cluster version {NEWEST}, but the cluster still uses version "
                 f"{version}. Run 'waypost cluster upgrade' once you no longer need to roll back."
             )
-        return [warning] if warning else []
+        return [NodeProblem("UpgradeUnfinished", "warning", warning)] if warning else []
 
     def _absent(self) -> list[str]:
         return sorted(set(self._node.engine.status.members) - set(self.builds()))

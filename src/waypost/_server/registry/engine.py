@@ -14,6 +14,7 @@ from typing import Protocol
 import msgspec
 
 from waypost._consensus.epochs.step import MemberStatus
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
@@ -147,6 +148,10 @@ class Engine(OrderedLog, Protocol):
     @property
     def syncs(self) -> tuple[int, float]:
         """The number of disk syncs and their total duration in seconds."""
+        ...
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the current problems of the log and its storage."""
         ...
 
     async def require_private_log(self) -> None:

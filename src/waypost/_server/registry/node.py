@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
@@ -30,6 +31,7 @@ from waypost._server.registry.freshness import AGE_UNKNOWN_MS, CUT_OFF_MS, Fresh
 from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.problems import Problems
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
@@ -86,10 +88,13 @@ class Node:
         """Callbacks that run after an identity or the security mode changes."""
         self.on_status: list[Callable[[], list[str]]] = []
         """Callbacks that return operator warnings for the status report."""
+        self.on_tick: list[Callable[[], None]] = []
+        """Callbacks that run as part of the node's periodic work."""
+        self.problems = Problems(clock())
         self.peers: PeerNodes | None = None
         """The other nodes of the cluster, or None if this node cannot have peers."""
         self.cluster_version = ClusterVersion(self)
-        self.on_status.append(self.cluster_version.warnings)
+        self.problems.add(self.cluster_version.problems)
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
         self.files = Files()
@@ -106,6 +111,18 @@ class Node:
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
         self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
+        self.problems.add_readiness(self._readiness_problems)
+        self.problems.add(self.ticker.problems)
+        self.problems.add(self.connection_tracker.problems, is_private=True)
+        self.problems.add(
+            lambda: [
+                NodeProblem("ComponentDown", "warning", text)
+                for source in self.on_status
+                for text in source()
+            ]
+        )
+        if self.audit_trail is not None:
+            self.problems.add(self.audit_trail.problems)
         self.commands_applied = 0
         self.is_expirer = False
         """True if this node was elected to expire sessions when the log is stored in etcd.
@@ -368,6 +385,7 @@ class Node:
     def tick(self) -> None:
         """Run the node's periodic work."""
         now = self.clock()
+        self.problems.tick(now)
         self.freshness.tick(now)
         self._liveness.tick(now)
         self.writes.tick(now)
@@ -377,32 +395,37 @@ class Node:
         if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:
             self.clients.rebalance(self.peers, now)
         self.observers.tick(now)
+        for callback in self.on_tick:
+            callback()
 
     # Status
 
     def is_ready(self) -> tuple[bool, str]:
         """Return whether this node accepts writes, and a message that describes its state."""
+        problem = self.problems.critical()
+        return (True, "ready") if problem is None else (False, problem.message)
+
+    def _readiness_problems(self) -> Iterator[NodeProblem]:
         if self._engine is None:
-            return False, "The node is starting."
+            yield NodeProblem("ComponentDown", "critical", "The node is starting.")
+            return
         if self._is_leaving or self.is_stopping:
-            return False, "The node is stopping."
-        if self.is_cut_off:
-            if self.peers is not None and self.peers.removal:
-                return False, f"{self.peers.removal} Stop this node and erase its data directory."
-            silence = self.freshness.describe_silence()
-            stale_access_note = (
-                ""
-                if self.catalog.mode == "open"
-                else " Revoked tokens may still be accepted for reads."
-            )
-            return False, f"{silence} Writes fail, and reads may be out of date.{stale_access_note}"
+            yield NodeProblem("ComponentDown", "critical", "The node is stopping.")
         status = self._engine.status
+        if self.is_cut_off:
+            yield NodeProblem("NoQuorum", "critical", self._describe_cut_off())
         # The "member" role is used with etcd, where nodes can write without a leader.
-        if not status.leader and status.role != "member":
-            return False, "The cluster has no leader."
-        if not status.writable:
-            return False, "The disk is full or failing, so this node is read-only."
-        return True, "ready"
+        elif not status.leader and status.role != "member":
+            yield NodeProblem("NoQuorum", "critical", "The cluster has no leader.")
+        yield from self._engine.problems()
+
+    def _describe_cut_off(self) -> str:
+        if self.peers is not None and self.peers.removal:
+            return f"{self.peers.removal} Stop this node and erase its data directory."
+        text = f"{self.freshness.describe_silence()} Writes fail, and reads may be out of date."
+        if self.catalog.mode == "open":
+            return text
+        return f"{text} Revoked tokens may still be accepted for reads."
 
     @property
     def unready_reason(self) -> str:

@@ -12,13 +12,11 @@ from waypost._server.registry.sites.all_sites import Sites
 def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = True) -> NodeStatus:
     """Return the status of a node.
 
-    Warnings about individual clients are included only if ``names_clients`` is true.
+    Problems that name services or clients are included only if ``names_clients`` is true.
     """
-    sources = (
-        [*node.on_status, node.connection_tracker.warnings] if names_clients else node.on_status
-    )
+    problems = node.problems.current(with_private=names_clients)
     engine = node.engine.status
-    unready_reason = node.unready_reason
+    unready_reason = next((each.message for each in problems if each.severity == "critical"), "")
     return NodeStatus(
         node=node.name,
         version=exact_version(),
@@ -41,7 +39,8 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         released=engine.released,
         age_ms=node.age_ms,
         unready_reason=unready_reason,
-        warnings=[text for source in sources for text in source()],
+        warnings=[each.message for each in problems if each.severity != "critical"],
+        problems=problems,
         mode=node.catalog.mode,
         wall_ms=node.wall_ms(),
         https_port=node.ports.get("https", 0),

@@ -5,6 +5,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from waypost._protocol.problems import NodeProblem
+from waypost._server.registry.problems import crashed
+
 log = logging.getLogger("waypost.server")
 
 TICK_S: Final = 0.05
@@ -31,6 +34,11 @@ class Ticker:
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = 0.0
         self.stalls = 0
+        self._failure: NodeProblem | None = None
+
+    def problems(self) -> list[NodeProblem]:
+        """Return a problem if the latest tick failed."""
+        return [self._failure] if self._failure else []
 
     def start(self) -> None:
         """Schedule the first tick."""
@@ -54,6 +62,13 @@ class Ticker:
             )
             self._on_stall(int(late_s * 1e9))
         self._ticked_s = now_s
-        self._tick()
+        try:
+            self._tick()
+            self._failure = None
+        except Exception as error:
+            # Keep the timer running, because no lease would ever expire without it.
+            if self._failure is None:
+                log.exception("The periodic work failed unexpectedly.")
+            self._failure = crashed("periodic work", error)
         if self._timer is not None:
             self._timer = self._loop.call_later(TICK_S, self._on_timer)

@@ -264,6 +264,11 @@ class Sync:
         self._warn("hold", target, of_held)
         self._warn("skip", target, of_skipped)
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether a registry is unreachable or rejects writes."""
+        return any(topic in ("away", "write") for topic, _ in self._warnings)
+
     def _warn_of_unreadable(self, backend: Backend) -> None:
         what, why = next(iter(backend.unreadable.items()), ("", ""))
         text = f"Skipping unreadable entries in {backend.name}, such as {what}: {why}"

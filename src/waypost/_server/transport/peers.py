@@ -546,7 +546,7 @@ class PeerLink(asyncio.Protocol):
     def _log_failure(self, why: str) -> None:
         if why != self._why:
             self._why = why
-            log.info("Cannot reach peer %08x at %s: %s", self.nid, self.address, why)
+            log.info("Cannot connect to the peer at %s: %s", self.address, why)
 
     def connect_now(self) -> None:
         """Reconnect without waiting for the backoff delay. Call this when the peer is up again."""

@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Final
 
+from waypost._protocol.problems import NodeProblem
 from waypost._server.api.nacos.catalog_view import CatalogView
 from waypost._server.api.nacos.connected_client import NACOS, ConnectedClient
 from waypost._server.api.nacos.grpc_connection import Stages
@@ -97,7 +98,9 @@ class NacosServer:
                 f"{http_port}, or add --without nacos."
             )
             log.warning("%s", warning)
-            self.node.on_status.append(lambda: [warning])
+            self.node.problems.add_permanent(
+                NodeProblem("ComponentDown", "warning", warning, "Nacos")
+            )
             return None
 
     async def stop(self) -> None:

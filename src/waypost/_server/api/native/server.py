@@ -101,6 +101,7 @@ class NativeServer:
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
         self._idle_checker = loop.create_task(self._check_idle_connections())
+        self._node.problems.watch(self._idle_checker, "check for idle connections")
         return address
 
     def _reconsider_all(self) -> None:

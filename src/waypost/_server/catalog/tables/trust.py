@@ -73,8 +73,9 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
                 field="removed",
             )
         if self.key_of(nid, members) not in (b"", key):
+            name = f"{members[nid].name} ({nid:08x})" if nid in members else f"{nid:08x}"
             raise Invalid(
-                f"The peer's key does not match the key of node {nid:08x}. Empty the peer's data "
+                f"The peer's key does not match the key of node {name}. Empty the peer's data "
                 "directory so that it can join as a new node.",
                 field="key",
             )

@@ -6,7 +6,6 @@ every session on a failed node gets its full lease time again.
 """
 
 import asyncio
-import logging
 from typing import Final
 
 from waypost._consensus.core.external import ExternalCore
@@ -19,14 +18,14 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost.errors import WaypostError
 
-log = logging.getLogger("waypost.consensus.etcd")
-
 _INTERVAL_S: Final = 1.0
 """The interval between checks for failed nodes and due snapshots.
 
 The interval is much shorter than a node's lease (``LEASE_S``), so it adds little delay to failure
 detection.
 """
+_RETRY_NS: Final = 60_000_000_000
+"""The delay before a failed snapshot is retried. Each attempt uses up space in etcd."""
 _EXPIRES_PER_BATCH: Final = 256
 """The maximum number of session expirations per log entry.
 
@@ -54,6 +53,9 @@ class Expirer:
         self._node_leases = node_leases
         self._engine = engine
         self._core = core
+        self.snapshot_failure = ""
+        """The reason why this node's latest snapshot failed, or "" if it succeeded."""
+        self._retry_at_ns = 0
         owners = NodeSessions(self._owner_names, node.sessions_of, self._last_contact_ns)
         self._due: list[Command] = []
         self._lost_nodes = LostNodes(node.name, owners, self._due.append)
@@ -61,7 +63,6 @@ class Expirer:
     async def run(self) -> None:
         """Periodically expire the sessions of failed nodes, and write snapshots when due."""
         guard: Guard | None = None
-        ordered = self._log
         while True:
             await asyncio.sleep(_INTERVAL_S)
             if guard != self._node_leases.guard:
@@ -69,15 +70,22 @@ class Expirer:
                 self._lost_nodes.begin(self._clock())
             self._node.set_expirer(guard is not None)
             if guard is None:
+                self.snapshot_failure = ""  # Another node is responsible for snapshots now.
                 continue
+            self._expire_lost(guard)
+            await self._snapshot_if_due()
+
+    async def _snapshot_if_due(self) -> None:
+        ordered = self._log
+        is_retry_due = self.snapshot_failure and self._clock() >= self._retry_at_ns
+        if is_retry_due or is_due(
+            ordered.snapshot, ordered.entries_since_snapshot, ordered.bytes_since_snapshot
+        ):
             try:
-                self._expire_lost(guard)
-                if is_due(
-                    ordered.snapshot, ordered.entries_since_snapshot, ordered.bytes_since_snapshot
-                ):
-                    await self.snapshot()
+                await self.snapshot()
+                self.snapshot_failure = ""
             except WaypostError as error:
-                log.warning("%s", error)
+                self.snapshot_failure, self._retry_at_ns = error.message, self._clock() + _RETRY_NS
 
     def _expire_lost(self, guard: Guard) -> None:
         self._lost_nodes.tick(self._clock())

@@ -23,7 +23,7 @@ Invariants:
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -41,6 +41,7 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.engine.etcd.expirer import Expirer
@@ -114,6 +115,7 @@ class EtcdEpoch:
         self._me = me
         self._core = core
         self._root = root
+        self._join_failure = ""
         self._engine: MemberEngine
         self._task: asyncio.Task[None] | None = None
 
@@ -141,12 +143,22 @@ class EtcdEpoch:
     def builds(self) -> dict[str, Build]:
         return self.node_leases.builds
 
+    def problems(self) -> Iterator[NodeProblem]:
+        if not self.log.is_started:
+            message = self._join_failure or "This node is still connecting to etcd."
+            yield NodeProblem("EtcdFailing", "critical", message)
+            return
+        yield from self.log.problems()
+        if failure := self.expirer.snapshot_failure:
+            message = f"The latest snapshot failed, so the log in etcd keeps growing. {failure}"
+            yield NodeProblem("SnapshotFailing", "error", message)
+
     def start(self, engine: MemberEngine) -> None:
         """Join the epoch in the background, retrying until etcd is available."""
         self._task = asyncio.get_running_loop().create_task(self._run(engine))
+        self._me.node.problems.watch(self._task, "expiry of sessions in etcd")
 
     async def _run(self, engine: MemberEngine) -> None:
-        complaint = ""
         while not (self.log.is_started or self.is_over):
             try:
                 await self.enter(engine)
@@ -154,11 +166,13 @@ class EtcdEpoch:
                 engine.fail(error)
                 return
             except WaypostError as error:
-                if error.message != complaint:
-                    complaint = error.message
+                if error.message != self._join_failure:
+                    self._join_failure = error.message
                     log.warning("Cannot join epoch %d: %s", self.epoch.number, error)
                 await asyncio.sleep(_RETRY_S)
         await self.node_leases.start()
+        for task in self.node_leases.tasks:
+            self._me.node.problems.watch(task, "renewal of the etcd lease")
         await self.expirer.run()
 
     async def leave(self) -> None:

@@ -14,16 +14,17 @@ Invariants:
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final, Protocol
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
+from waypost._protocol.problems import NodeProblem
 from waypost._server.engine.etcd.layout import Keys, LogEntry, SnapshotHead, entries_in
 from waypost._server.engine.etcd.log_reader import Found, Position, read
 from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
-from waypost.errors import CorruptData, TimedOut, Unavailable, WaypostError
+from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -33,6 +34,8 @@ FRESH_S: Final = 1.0
 Each check costs one small read. Without the checks, the data on an idle node would appear
 increasingly stale.
 """
+PROBE_S: Final = 2.0
+"""How often a node checks that etcd accepts writes. Each check costs etcd one consensus round."""
 _RETRY_S: Final = 0.1
 """The delay before a failed etcd watch is reopened.
 
@@ -141,7 +144,7 @@ class EtcdLog:
         self.fresh_ns = self._clock()
         self.tasks = [
             asyncio.create_task(self._guarded(part))
-            for part in (self.writer.run, self._watch, self._confirm)
+            for part in (self.writer.run, self._watch, self._confirm, self._keep_probing)
         ]
 
     async def stop(self) -> None:
@@ -187,7 +190,13 @@ class EtcdLog:
     def is_writable(self) -> bool:
         """True if the log accepts appends and etcd is reachable."""
         is_open = self.is_started and self._failure is None and not self.is_sealed
-        return is_open and self.writer.is_reachable
+        return is_open and self.writer.is_reachable and not self.writer.rejection
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield a problem if etcd is unreachable or rejects writes."""
+        writer = self.writer
+        if message := writer.rejection or ("" if writer.is_reachable else writer.failure):
+            yield NodeProblem("EtcdFailing", "critical", message)
 
     @property
     def transactions(self) -> tuple[int, float]:
@@ -255,11 +264,11 @@ class EtcdLog:
                     "Reading these entries directly."
                 )
                 await self._read_missed()
-            except Unavailable as error:
+            except (Unavailable, Invalid) as error:
                 level = logging.DEBUG if is_broken else logging.WARNING
                 log.log(level, "The watch on the etcd log failed: %s", error)
                 is_broken = True
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(PROBE_S if isinstance(error, Invalid) else _RETRY_S)
 
     def _took_seal(self, response: rpc.WatchResponse) -> bool:
         for entry in entries_in(self.keys, response.events):
@@ -285,7 +294,7 @@ class EtcdLog:
         """Read and deliver the entries that the watch missed because of compaction."""
         try:
             found = await read(self.client, self.keys, self.position)
-        except Unavailable as error:
+        except (Unavailable, Invalid) as error:
             log.warning("%s", error)
             return
         assert found is not None
@@ -341,13 +350,13 @@ class EtcdLog:
                         rpc.get(self.keys.seal),
                     ]
                 )
-            except (Unavailable, Compacted) as error:
+            except (Unavailable, Invalid, Compacted) as error:
                 failed = Unavailable(
                     f"The read was not confirmed by a majority of etcd members: {error}"
                 )
                 for request_id in request_ids:
                     self._follower.refused(request_id, failed)
-                self.writer.on_no_response(requested_at)
+                self.writer.on_no_response(requested_at, error)
                 continue
             self.writer.on_response()
             head, owner, seal = (each.one for each in response.ranges)
@@ -375,6 +384,11 @@ class EtcdLog:
                 self._follower.caught_up(request_id)
 
     # Failures
+
+    async def _keep_probing(self) -> None:
+        while True:
+            await asyncio.sleep(PROBE_S)
+            await self.writer.probe()
 
     async def _guarded(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:

@@ -64,7 +64,7 @@ class NodeLeases:
         self._address = address
         self._clock = clock
         self._lease = 0
-        self._tasks: list[asyncio.Task[None]] = []
+        self.tasks: list[asyncio.Task[None]] = []
         self.alive: dict[str, str] = {node: address}
         """The native API address of each live node, by name."""
         self._reported: dict[str, Build] = {}
@@ -95,19 +95,17 @@ class NodeLeases:
             except WaypostError as error:
                 log.warning("Could not obtain an etcd lease for this node: %s", error)
                 await asyncio.sleep(_RETRY_S)
-        self._tasks = [
-            asyncio.create_task(part) for part in (self._keep_renewing(), self._follow())
-        ]
+        self.tasks = [asyncio.create_task(part) for part in (self._keep_renewing(), self._follow())]
 
     def vanish(self) -> None:
         """Stop renewing the lease without revoking it, so that it expires after its TTL."""
-        for task in self._tasks:
+        for task in self.tasks:
             task.cancel()
 
     async def stop(self) -> None:
         """Revoke the lease, so that the other nodes see this node leave immediately."""
         self.vanish()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self.tasks, return_exceptions=True)
         if self._lease:
             try:
                 await self._client.revoke(self._lease)
@@ -194,7 +192,8 @@ class NodeLeases:
     def _mark_alive(self, kv: rpc.KeyValue) -> str:
         name = self._name(kv.key)
         self.alive[name] = kv.value.decode(errors="replace")
-        self.lost_ns.pop(name, None)
+        if self.lost_ns.pop(name, None) is not None:
+            log.warning("Node %s at %s is back.", name, self.alive[name])
         return name
 
     def _note_build(self, kv: rpc.KeyValue) -> None:
@@ -205,9 +204,9 @@ class NodeLeases:
             self._reported.pop(name, None)
 
     def _mark_lost(self, name: str) -> None:
-        if self.alive.pop(name, None) is not None:
+        if (address := self.alive.pop(name, None)) is not None:
             self.lost_ns[name] = self._clock()
-            log.info("Node %r left or lost its etcd lease.", name)
+            log.warning("Node %s at %s stopped or lost its etcd lease.", name, address)
 
     async def _apply_for_expirer(self) -> None:
         key = self._keys.expirer

@@ -20,7 +20,15 @@ from waypost._consensus.core.contract import KIND_SEAL
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, Keys, encode_entry, new_ulid
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
-from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable, WaypostError
+from waypost.errors import (
+    CorruptData,
+    Invalid,
+    ReadOnly,
+    Superseded,
+    TimedOut,
+    Unavailable,
+    WaypostError,
+)
 
 if TYPE_CHECKING:
     from waypost._server.engine.etcd.log import EtcdLog
@@ -37,6 +45,8 @@ _RETRY_S: Final = 0.05
 
 All later writes are queued behind the failed write, so the delay is short.
 """
+NEVER: Final = 1 << 62
+"""An etcd revision that no key will ever have."""
 _TAKE_OVER_ATTEMPTS: Final = 4
 """The maximum number of attempts to claim the node name in etcd.
 
@@ -75,6 +85,10 @@ class Writer:
         self._version = 0
         self.is_reachable = True
         """True if etcd responded to the most recent write or read."""
+        self.failure = ""
+        """The error of the latest request that etcd did not respond to."""
+        self.rejection = ""
+        """The reason why etcd rejects writes, or "" if it accepts them."""
         self._last_response = 0.0
         self.write_s = WRITE_S
         self.transactions = 0
@@ -107,10 +121,10 @@ class Writer:
         self._last_response = asyncio.get_running_loop().time()
         self.is_reachable = True
 
-    def on_no_response(self, requested_at: float) -> None:
+    def on_no_response(self, requested_at: float, error: Exception) -> None:
         """Mark etcd as unreachable, unless another response has arrived since ``requested_at``."""
         if requested_at >= self._last_response:
-            self.is_reachable = False
+            self.is_reachable, self.failure = False, str(error)
 
     async def take_over(self) -> None:
         """Claim this node's name in etcd, so that older processes with that name cannot write."""
@@ -140,6 +154,22 @@ class Writer:
                 f"Another process took over the node name {self._node!r} in etcd. Give each node "
                 "a unique name."
             )
+
+    async def probe(self) -> None:
+        """Check whether etcd would accept a write, and update ``rejection``.
+
+        The transaction's condition is never met, so nothing is written. However, etcd checks its
+        alarms and the user's permissions for both branches of a transaction.
+        """
+        key = self.owner_key
+        try:
+            await self._client.txn([rpc.created_at(key, NEVER)], [rpc.put(key, b"")])
+        except (ReadOnly, Invalid) as error:
+            self.rejection = error.message
+        except Unavailable:
+            pass  # The periodic reads detect that etcd is unreachable.
+        else:
+            self.rejection = ""
 
     async def give_back(self) -> None:
         """Release this node's name in etcd. No further writes are possible afterward."""
@@ -172,7 +202,7 @@ class Writer:
             try:
                 response = await self._attempt(item)
             except TimedOut as error:
-                self.on_no_response(tried)
+                self.on_no_response(tried, error)
                 if loop.time() - began >= self.write_s:
                     self._log.not_put(item, _unknown(error.message))
                     return
@@ -180,6 +210,8 @@ class Writer:
                 await asyncio.sleep(_RETRY_S)
                 continue
             except WaypostError as error:
+                if isinstance(error, ReadOnly):
+                    self.rejection = error.message
                 # This attempt was rejected, but an earlier attempt may have succeeded.
                 self._log.not_put(item, error if is_first else _unknown(error.message))
                 return

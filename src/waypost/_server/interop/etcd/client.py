@@ -340,6 +340,11 @@ class EtcdClient:
                     "alarm."
                 )
             return Overloaded(f"{where} is overloaded ({message}). Try again shortly.")
+        if code == "DATA_LOSS":
+            return ReadOnly(
+                f"{where} has raised its corruption alarm ({message}). Replace the corrupt "
+                "member, then disarm the alarm."
+            )
         if code == "INVALID_ARGUMENT" and "too large" in message:
             return Invalid(
                 f"{where} rejected the batch ({message}). Send a smaller batch.", field="batch"

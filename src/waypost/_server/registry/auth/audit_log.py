@@ -28,6 +28,7 @@ import msgspec
 
 from waypost._protocol.commands import Command, Operation, Outcome, Refused, Register, Transact
 from waypost._protocol.identities import Grants
+from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Applied
 from waypost.model import Revision
 
@@ -150,6 +151,15 @@ class AuditTrail:
             self._minute = minute
             self._write_access_log()
 
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield a problem if the latest lines could not be written."""
+        if failure := self._changes.failure or self._access_log.failure:
+            message = (
+                f"Audit lines are being lost ({failure}). Check the free space and the "
+                "permissions of the data directory."
+            )
+            yield NodeProblem("AuditLogFailing", "error", message)
+
     def _write_access_log(self) -> None:
         seen, self._seen = list(self._seen.values()), {}
         if seen:
@@ -180,6 +190,8 @@ class _LineFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self.failure = ""
+        """The reason why the latest append failed, or "" if it succeeded."""
         self.last_at_start = self._repair()
 
     def lines(self, since: str, written: Future[None]) -> Iterator[bytes]:
@@ -196,7 +208,7 @@ class _LineFiles:
         return sorted(self._folder.glob("[0-9]" * 20 + ".jsonl"))
 
     def append(self, chunks: list[bytes]) -> None:
-        """Append lines. Disk errors are only logged, because they must not stop the node."""
+        """Append lines. Disk errors are only recorded, because they must not stop the node."""
         try:
             while chunks:
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
@@ -205,8 +217,11 @@ class _LineFiles:
                     count = 1 + bisect(list(accumulate(map(len, chunks))), room)
                     file.write(b"".join(chunks[:count]))
                 chunks = chunks[count:]
+            self.failure = ""
         except OSError as error:
-            log.error("Some audit lines could not be written: %s", error)
+            if not self.failure:
+                log.error("Some audit lines could not be written: %s", error)
+            self.failure = str(error)
 
     def _file_with_room(self) -> Path:
         files = self._files()

@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.problems import NodeProblem
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.limits import Limits, Usage
@@ -290,30 +291,35 @@ class ConnectionTracker:
         names = self.node.catalog.identities.by_name
         return insecure_reason == "without a token" and is_loopback(address) and LOCAL in names
 
-    def warnings(self) -> list[str]:
+    def problems(self) -> list[NodeProblem]:
         """Return warnings about insecure clients, leaked or expiring tokens, and rotations."""
         node = self.node
-        found = []
+        insecure: list[tuple[str, str]] = []
         if node.catalog.mode == "mixed":
-            found = [
-                f"Some clients are not secured: {each}. Create a connection string with "
-                "'waypost allow'."
+            fix = "Create a connection string with 'waypost allow'."
+            insecure += [
+                (f"Some clients are not secured: {each}. {fix}", "unsecured clients")
                 for each in self.unsecured()
             ]
         for name, (principal, address) in self._exposed.items():
             with contextlib.suppress(Unauthenticated):
                 principal.refresh()
-                found.append(_exposure(name, address))
+                insecure.append((_exposure(name, address), f"token of {name}"))
         if node.keys.previous is not None:
-            found.append(self._rotation())
-        return found + _first(
-            [
-                f"The token of {name!r} expires in {left_ms / 3_600_000:.0f} h. Run 'waypost "
-                f"rotate {name}' if it is still needed."
-                for name, left_ms in node.tokens_left_ms().items()
-                if left_ms < WARN_OF_END_MS
-            ]
-        )
+            insecure.append((self._rotation(), "previous fingerprint"))
+        ending = [
+            f"The token of {name!r} expires in {left_ms / 3_600_000:.0f} h. Run 'waypost "
+            f"rotate {name}' if it is still needed."
+            for name, left_ms in node.tokens_left_ms().items()
+            if left_ms < WARN_OF_END_MS
+        ]
+        return [
+            *(NodeProblem("InsecureAccess", "warning", *each) for each in insecure),
+            *(
+                NodeProblem("CredentialEnding", "warning", text, "tokens")
+                for text in _first(ending)
+            ),
+        ]
 
     def _rotation(self) -> str:
         outdated = {

@@ -18,6 +18,8 @@ SAMPLE_S: Final = 1.0
 """The minimum interval between traced writes. Sampling keeps tracing cheap at high write rates."""
 SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 """The histogram buckets for disk sync time. They range from a fast SSD to a stalled disk."""
+LATEST_SYNCS: Final = 25
+"""The number of syncs by which a disk is rated. With few syncs, a repair is noticed quickly."""
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
 
 
@@ -62,9 +64,17 @@ class ConsensusTrace:
         self.elections = 0
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
         self._led: object = None
+        self._latest_syncs: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS)
 
     def synced(self, seconds: float) -> None:
         self.syncs[bisect_left(SYNC_BUCKETS_S, seconds)] += 1
+        self._latest_syncs.append((monotonic(), seconds))
+
+    def recent_syncs_s(self, within_s: float) -> list[float]:
+        """Return the durations of the latest disk syncs that are at most ``within_s`` old."""
+        since_s = monotonic() - within_s
+        # Copy the deque first, because the disk thread may append to it.
+        return [seconds for at_s, seconds in self._latest_syncs.copy() if at_s >= since_s]
 
     def moved(self, status: MemberStatus) -> None:
         self.following = None

@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections import Counter
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Final
 from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.identities import WARN_OF_END_MS
+from waypost._protocol.problems import KINDS
 from waypost._server.catalog import speedups
 from waypost._server.registry.diagnostics.consensus_trace import SYNC_BUCKETS_S
 from waypost._server.registry.metrics import Metric
@@ -29,6 +31,7 @@ def metrics_of(node: Node) -> list[Metric]:
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
     catalog = node.catalog
     return [
+        _problem_metric(node),
         *_consensus_metrics(node),
         *_of_process(),
         _counter(
@@ -71,6 +74,12 @@ def metrics_of(node: Node) -> list[Metric]:
         ),
         *_load_metrics(node),
     ]
+
+
+def _problem_metric(node: Node) -> Metric:
+    counts = Counter(problem.kind for problem in node.problems.current())
+    samples = [({"kind": kind}, float(counts[kind])) for kind in KINDS]
+    return Metric("waypost_problems", "gauge", "Current problems of this node, by kind.", samples)
 
 
 def _load_metrics(node: Node) -> list[Metric]:
@@ -173,7 +182,7 @@ def _consensus_metrics(node: Node) -> list[Metric]:
         _gauge(
             "has_disk_space",
             "0 if the disk is full or failing, otherwise 1.",
-            float(node.engine.status.writable or status.epoch.engine == "etcd"),
+            float(all(problem.kind != "DiskFull" for problem in node.engine.problems())),
         ),
         _counter("elections_total", "Leader changes seen by this node.", trace.elections),
         Metric(

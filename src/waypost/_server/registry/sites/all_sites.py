@@ -5,6 +5,7 @@ from functools import partial
 from typing import Final
 from zlib import crc32
 
+from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.response_cache import ResponseCache
@@ -50,7 +51,7 @@ class Sites:
             site.on_change = partial(self.changed, site.name)
             site.on_first_snapshot = self.merged().watches.look_at_all
         node.observers.on_services_changed.append(partial(self.changed, own_name))
-        node.on_status.append(self.warnings)
+        node.problems.add(self._problems)
 
     def merged(self, always: frozenset[str] = frozenset()) -> MergedSites:
         """Return the merged catalog, cache and watches for a set of sites.
@@ -95,8 +96,9 @@ class Sites:
         services = filter(None, (each.services.by_name.get(found.service) for each in catalogs))
         return sum(crc32(row) for each in services for row in each.rows.values())
 
-    def warnings(self) -> list[str]:
-        return [site.warning() for site in self.others.values() if site.unready_reason]
+    def _problems(self) -> list[NodeProblem]:
+        down = (site for site in self.others.values() if site.unready_reason)
+        return [NodeProblem("SiteLinkDown", "error", site.warning(), site.name) for site in down]
 
     def metrics(self) -> list[Metric]:
         def gauge(name: str, help_: str, value: Callable[[Site], float]) -> Metric:

@@ -53,7 +53,9 @@ function banner() {
       ),
     ];
   }
-  return status.unready_reason ? [refused, status.unready_reason] : [];
+  if (status.unready_reason) return [refused, status.unready_reason];
+  const failure = status.problems.find((each) => each.severity !== "warning");
+  return failure ? [t("The registry has a problem", "注册中心出现故障"), failure.message] : [];
 }
 
 function drawFrame() {

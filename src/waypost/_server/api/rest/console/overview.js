@@ -42,7 +42,9 @@ export async function show(place) {
     session.isDemo && welcome(),
     h(
       "div.stack",
-      (now.status.warnings ?? []).map((each) => h("p.verdict.warn", each)),
+      now.status.problems.map((each) =>
+        h(`p.verdict.${each.severity === "warning" ? "warn" : "bad"}`, { "data-kind": each.kind }, each.message),
+      ),
       tiles(now),
     ),
     h(

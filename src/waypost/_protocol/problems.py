@@ -1,0 +1,53 @@
+"""The problems that a node reports to its operators."""
+
+from typing import Final, Literal
+
+import msgspec
+
+Severity = Literal["critical", "error", "warning"]
+"""How serious a problem is.
+
+``critical`` means that the node is not ready, ``error`` that a part of the registry is broken, and
+``warning`` that the registry works but needs attention.
+"""
+
+KINDS: Final = (
+    "NoQuorum",
+    "MemberDown",
+    "MemberBehind",
+    "FrequentElections",
+    "SlowDisk",
+    "DiskFull",
+    "SnapshotFailing",
+    "AuditLogFailing",
+    "EtcdFailing",
+    "FewFilesLeft",
+    "ComponentDown",
+    "ServiceDown",
+    "LeasesExpiring",
+    "BackupOverdue",
+    "CredentialEnding",
+    "InsecureAccess",
+    "SiteLinkDown",
+    "SyncFailing",
+    "UpgradeUnfinished",
+)
+"""The kinds of problems. Each kind has an alert and a runbook entry named ``Waypost<kind>``."""
+
+
+class NodeProblem(msgspec.Struct, frozen=True, gc=False):
+    """Something that is currently wrong with a node or its cluster."""
+
+    kind: str
+    """One of ``KINDS``. A newer node may report other kinds."""
+    severity: Severity
+    """Whether the node is unready (``critical``), broken in part (``error``) or at risk."""
+    message: str
+    """A description of the problem, followed by the fix."""
+    subject: str = ""
+    """The name of the affected member, site or component, if the kind can have several."""
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether something is broken now, as opposed to needing attention."""
+        return self.severity != "warning"

@@ -1,0 +1,152 @@
+"""Detect members that are unreachable or do not catch up.
+
+Every node regularly sends its peers its own log position and the members that it cannot reach. Each
+node therefore also knows about broken links between other members, and a lagging member is detected
+even if the leader's record of its progress is wrong.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+
+from waypost._consensus.core.epoch import Peer
+from waypost._protocol.problems import NodeProblem
+from waypost._server.cluster.membership import AWAY_NS
+from waypost._server.cluster.peer_calls import PeerCalls
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peers import Peers
+
+HEALTH: Final = "share health"
+"""The name of the one-way peer call that carries a ``HealthReport``."""
+REPORT_EVERY_S: Final = 0.5
+"""The interval between reports. Several reports can be late before ``AWAY_NS`` has passed."""
+BEHIND_NS: Final = 5_000_000_000
+"""How long a member may lack a committed entry before it is reported as behind.
+
+The value is well above the replication delay of a slow disk or link.
+"""
+
+
+class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The state of the sending node."""
+
+    applied: int
+    durable: int
+    unreachable: list[int]
+    """The ids of the members with which the sender has no working connection in both directions."""
+
+
+_decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
+
+
+class PeerHealth:
+    """One node's view of the health of the cluster's members."""
+
+    def __init__(
+        self, engine: MemberEngine, peers: Peers, calls: PeerCalls, clock: Callable[[], int]
+    ) -> None:
+        self._engine, self._peers, self._calls, self._clock = engine, peers, calls, clock
+        self._me = peers.me.nid
+        self._reports: dict[int, tuple[int, HealthReport]] = {}
+        """The time and content of each peer's latest report."""
+        self._connected_ns: dict[int, int] = {}
+        """The last time at which both connections to each member worked, or when it was added."""
+        self._targets: dict[int, tuple[int, int]] = {}
+        """The index that each lagging node must reach next, and since when it has been missing."""
+        self._unreachable: list[int] = []
+        self._checked_ns = clock()
+        calls.serve(HEALTH, self._take_report)
+
+    async def run(self) -> None:
+        """Check the members and send reports until the task is canceled."""
+        while True:
+            await asyncio.sleep(REPORT_EVERY_S)
+            self._check(self._clock())
+            status = self._engine.member_status
+            report = HealthReport(self._engine.applied, status.durable, self._unreachable)
+            for hello in self._peers.present:
+                self._calls.send_oneway(hello.nid, HEALTH, peer_frames.encode(report))
+
+    async def _take_report(self, src: int, body: bytes) -> bytes:
+        self._reports[src] = self._clock(), _decode_report(body)
+        return b""
+
+    def _check(self, now_ns: int) -> None:
+        was_stalled, self._checked_ns = now_ns - self._checked_ns > AWAY_NS, now_ns
+        if was_stalled:
+            return  # The peers' messages are still waiting to be read.
+        members = self._engine.member_status.epoch.members
+        self._reports = {
+            nid: each for nid, each in self._reports.items() if now_ns - each[0] <= AWAY_NS
+        }
+        self._connected_ns = {
+            nid: self._last_connected_ns(nid, now_ns) for nid in members if nid != self._me
+        }
+        self._unreachable = [
+            nid for nid, at_ns in self._connected_ns.items() if now_ns - at_ns > AWAY_NS
+        ]
+        positions, newest = self._positions(), self._newest()
+        self._targets = {
+            nid: target if target and index < target[0] else (newest, now_ns)
+            for nid, index in positions.items()
+            for target in [self._targets.get(nid)]
+            if index < newest
+        }
+
+    def _last_connected_ns(self, nid: int, now_ns: int) -> int:
+        before_ns = self._connected_ns.get(nid, now_ns)
+        is_up = self._peers.is_up(nid)
+        return max(before_ns, self._peers.last_contact_ns(nid)) if is_up else before_ns
+
+    def _newest(self) -> int:
+        """Return the highest index that is known to be committed."""
+        applied = (report.applied for _, report in self._reports.values())
+        return max((self._engine.member_status.commit, *applied))
+
+    def _positions(self) -> dict[int, int]:
+        """Return the index up to which this node and each reachable member have the log."""
+        status = self._engine.member_status
+        # Older nodes send no reports, so fall back to the leader's record of their progress.
+        positions = dict(status.matches) if status.role == "leader" else {}
+        for nid, (_, report) in self._reports.items():
+            positions[nid] = min(report.applied, report.durable)
+        reachable = self._connected_ns.keys() - self._unreachable
+        own = min(self._engine.applied, status.durable)
+        return {nid: positions[nid] for nid in positions.keys() & reachable} | {self._me: own}
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the unreachable members, the broken links and the lagging members."""
+        members = self._engine.member_status.epoch.members
+        for nid in members.keys() & self._unreachable:
+            yield self._link_problem(self._me, nid, members)
+        for src, (_, report) in self._reports.items():
+            for nid in members.keys() & report.unreachable:
+                # If this node cannot reach one of the two either, that is already reported.
+                if src in members and not {src, nid} & {*self._unreachable}:
+                    yield self._link_problem(src, nid, members)
+        for nid, (index, since_ns) in self._targets.items():
+            waited_ns = self._checked_ns - since_ns
+            if waited_ns > BEHIND_NS and (nid == self._me or nid in members):
+                who = self._describe(nid, members)
+                message = (
+                    f"Node {who} is reachable, but has been missing log entry {index} for "
+                    f"{waited_ns // 1_000_000_000} s. Check its log, disk and network."
+                )
+                severity = "critical" if nid == self._me else "error"
+                yield NodeProblem("MemberBehind", severity, message, who)
+
+    def _link_problem(self, src: int, dst: int, members: dict[int, Peer]) -> NodeProblem:
+        sender, receiver = self._describe(src, members), self._describe(dst, members)
+        message = (
+            f"Node {sender} cannot reach node {receiver}. Start that node if it is down, and allow "
+            "traffic to the native port in both directions."
+        )
+        subject = receiver if src == self._me else f"{receiver}, seen from {sender}"
+        return NodeProblem("MemberDown", "error", message, subject)
+
+    def _describe(self, nid: int, members: dict[int, Peer]) -> str:
+        node = self._peers.me if nid == self._me else members[nid]
+        return f"{node.name} at {node.address}" if node.address else node.name

@@ -1,0 +1,114 @@
+"""The list of a node's current problems, from which all health signals derive.
+
+``waypost status``, ``doctor``, ``top``, ``/readyz``, the ``waypost_problems`` metric, the console
+and the log all read this list, so they cannot disagree. To report a new failure, add a source.
+
+The list is computed from its sources whenever it is read, so a problem disappears as soon as its
+cause does. A source that raises an exception is itself reported as a problem.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from waypost._protocol.problems import NodeProblem
+
+log = logging.getLogger("waypost.server")
+
+Source = Callable[[], Iterable[NodeProblem]]
+"""A function that returns the current problems of one component. It must be cheap to call."""
+
+LOG_EVERY_NS: Final = 500_000_000
+"""How often the list is checked for changes to log.
+
+A problem is logged once two consecutive checks have found it, so a normal election is not logged.
+"""
+STARTING_NS: Final = 3_000_000_000
+"""How long a node waits before it logs problems, because its peers may still be starting too."""
+_ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
+
+
+class Problems:
+    """Collects the problems of a node, and logs when each one begins and ends."""
+
+    def __init__(self, now_ns: int) -> None:
+        self._readiness: list[Source] = []
+        self._public: list[Source] = []
+        self._private: list[Source] = []
+        self._log_at_ns = now_ns + STARTING_NS
+        self._seen: set[tuple[str, str]] = set()
+        self._logged: dict[tuple[str, str], NodeProblem] = {}
+
+    def add(self, source: Source, *, is_private: bool = False) -> None:
+        """Add a source of errors and warnings.
+
+        Set ``is_private`` if the messages name services or clients, which only operators may see.
+        """
+        (self._private if is_private else self._public).append(source)
+
+    def add_readiness(self, source: Source) -> None:
+        """Add a source that may also return critical problems, which make the node unready."""
+        self._readiness.append(source)
+
+    def add_permanent(self, problem: NodeProblem) -> None:
+        """Add a problem that lasts until the node restarts."""
+        self.add(lambda: [problem])
+
+    def watch(self, task: "asyncio.Task[None]", name: str) -> "asyncio.Task[None]":
+        """Report a problem if a background task ends with an exception. Return the task."""
+
+        def check(_: object) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                log.error("The %s failed unexpectedly.", name, exc_info=error)
+                self.add_permanent(crashed(name, error))
+
+        task.add_done_callback(check)
+        return task
+
+    def current(self, *, with_private: bool = True) -> list[NodeProblem]:
+        """Return the current problems, the most severe first."""
+        private = self._private if with_private else ()
+        problems = _collect((*self._readiness, *self._public, *private))
+        return sorted(problems, key=lambda problem: _ORDER[problem.severity])
+
+    def critical(self) -> NodeProblem | None:
+        """Return the first problem that makes the node unready, or None if the node is ready."""
+        problems = _collect(self._readiness)
+        return next((each for each in problems if each.severity == "critical"), None)
+
+    def tick(self, now_ns: int) -> None:
+        """Log the problems that have begun or ended."""
+        if now_ns < self._log_at_ns:
+            return
+        self._log_at_ns = now_ns + LOG_EVERY_NS
+        current = {(each.kind, each.subject): each for each in reversed(self.current())}
+        for key, problem in current.items():
+            if key in self._seen and key not in self._logged:
+                self._logged[key] = problem
+                log.warning("%s: %s", problem.kind, problem.message)
+        for key in self._logged.keys() - current.keys() - self._seen:
+            problem = self._logged.pop(key)
+            log.warning("Resolved %s%s.", problem.kind, problem.subject and f": {problem.subject}")
+        self._seen = set(current)
+
+
+def crashed(name: str, error: BaseException) -> NodeProblem:
+    """Build the problem for a component that raised an unexpected exception."""
+    message = (
+        f"The {name} failed with an unexpected {type(error).__name__}. Restart this node, and "
+        "report the error in its log as a bug."
+    )
+    return NodeProblem("ComponentDown", "error", message, name)
+
+
+def _collect(sources: Iterable[Source]) -> list[NodeProblem]:
+    problems: list[NodeProblem] = []
+    for source in sources:
+        try:
+            problems += source()
+        except Exception as error:
+            log.debug("A health check failed unexpectedly.", exc_info=True)
+            message = f"A health check failed ({error!r}). Report this as a bug."
+            problems.append(NodeProblem("ComponentDown", "error", message, "health check"))
+    return problems
