@@ -25,7 +25,12 @@ from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
-from waypost._client.blocking import BlockingRegistration, BlockingService, live_service_of
+from waypost._client.blocking import (
+    BlockingRegistration,
+    BlockingService,
+    current_core,
+    live_service_of,
+)
 from waypost._client.check import Check
 from waypost._client.connect import connect
 from waypost._client.extras import require_server
@@ -277,6 +282,8 @@ class ServiceRegistry:
             view = self._views.get((name, policy))
             if view is None:
                 view = self._views[name, policy] = self._client.service(name, policy)
+                # A view keeps its watch open, so only cache it until the client's next sweep.
+                current_core(self._client).on_sweep.add(self._views.clear)
         return view
 
     def close(self) -> None:

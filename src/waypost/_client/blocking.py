@@ -69,8 +69,11 @@ class _Living(Generic[_Wrapped]):
     def _wrapped(self) -> _Wrapped:
         registry = self._registry()
         if self._live is None or self._live[0] is not registry:
-            self._live = registry, self._create(core_of(registry))
+            self._live = registry, self._open(core_of(registry))
         return self._live[1]
+
+    def _open(self, core: ClientCore) -> _Wrapped:
+        return self._create(core)
 
 
 class BlockingService(_Living[LiveService]):
@@ -80,6 +83,11 @@ class BlockingService(_Living[LiveService]):
     the last known instances while the registry is unreachable. ``records``, ``instances``, ``pick``
     and ``call`` block until the first data arrives, and can raise the same errors as ``ready``.
     """
+
+    def _open(self, core: ClientCore) -> LiveService:
+        service = self._create(core)
+        service.holders.add(self)
+        return service
 
     def ready(self) -> None:
         """Wait until the instances have been loaded from the registry or the cache.
@@ -404,7 +412,8 @@ class BlockingRegistry:
         """Return a live view of a service, from which instances can be picked.
 
         The view is updated in the background, so a pick sends no request. Calls with the same
-        arguments share one view.
+        arguments share one view. The client stops watching the service five minutes after the
+        last reference to the view is gone.
 
         Args:
             name: The service name, such as "orders" or "team-a/orders".

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -38,6 +38,8 @@ from waypost.model import (
 log = logging.getLogger("waypost.client")
 
 ZONE_VARIABLE: Final = "WAYPOST_ZONE"
+SWEEP_S: Final = 10.0
+"""How often a client looks for unused services. This is the precision of the idle limits."""
 
 
 class ClientCore:
@@ -84,6 +86,9 @@ class ClientCore:
             self._watchdog = LoopWatchdog(
                 program, on_change=self.session.pause_process, on_closed=self._close_soon
             )
+        self.on_sweep: set[Callable[[], None]] = set()
+        """Callbacks that run on the client loop after each search for unused services."""
+        self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
         self.channel.open(self)
 
     @property
@@ -120,10 +125,13 @@ class ClientCore:
         )
         service = self._services.get(key)
         if service is not None:
+            service.idle_s = 0.0
             return service
 
         def begin() -> LiveService:
-            made = LiveService(
+            if key in self._services:  # Another thread was faster.
+                return self._services[key]
+            made = self._services[key] = LiveService(
                 self.views.follow(name),
                 query,
                 policy,
@@ -134,9 +142,25 @@ class ClientCore:
                 near=near,
                 panic=panic,
             )
-            return self._services.setdefault(key, made)
+            return made
 
         return self._client_loop.call(begin)
+
+    def sweep(self) -> None:
+        """Release the services and watches that are no longer used, and schedule the next sweep.
+
+        Nothing is released during an outage, because the instances could not be loaded again.
+        """
+        self._sweep_timer.cancel()
+        self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
+        if self.views.connection is None:
+            return
+        for key, service in list(self._services.items()):
+            if service.unsubscribe_if_idle(SWEEP_S):
+                del self._services[key]
+        self.views.forget_unused()
+        for callback in list(self.on_sweep):
+            callback()
 
     def watch(self, name: ServiceName | None) -> ChangeQueue:
         """Start queueing the changes of a service, or of all services if ``name`` is None."""
@@ -192,6 +216,7 @@ class ClientCore:
         await asyncio.shield(self._closing)
 
     async def _close(self, drain: float | None) -> None:
+        self._sweep_timer.cancel()
         if self._watchdog is not None:
             self._watchdog.stop()
         try:

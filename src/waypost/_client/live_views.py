@@ -93,6 +93,7 @@ class LiveView:
         self.watch_id = 0
         """The id of the watch on the current connection, or 0 if the watch is not active."""
         self._sampling_watch_id = 0
+        self._is_forgotten = False
         self._views = views
         self._changed = asyncio.Event()
         self._due: asyncio.Handle | None = None
@@ -183,7 +184,7 @@ class LiveView:
     def begin(self) -> None:
         """Start the watch on the current connection, unless it is already active."""
         connection = self._views.connection
-        if connection is None or self.watch_id or self.error is not None:
+        if connection is None or self.watch_id or self.error is not None or self._is_forgotten:
             return
         self._parts = []
         self.watch_id = connection.next_id()
@@ -315,8 +316,18 @@ class LiveView:
         if self.refreshes or self.watches:
             connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self.view.revision))
         else:
-            connection.send_frame(wire.UNWATCH, self.watch_id)
             self._views.forget(self)
+
+    def end(self) -> None:
+        """Stop the watch for good, and cache the instances for use during a later outage."""
+        self._is_forgotten = True
+        # Don't let the names of services that are gone push useful entries out of the cache.
+        is_useful = self.view.records or self._views.cache.remembers(self.service)
+        if is_useful and self.service and self.view.source == "follower":
+            self._views.cache.remember(self._known())
+        if self.watch_id and self._views.connection is not None:
+            self._views.connection.send_frame(wire.UNWATCH, self.watch_id)
+        self.lost()
 
     def _save(self, now: float) -> None:
         if self.view.source != "follower" or not self.service:
@@ -359,8 +370,15 @@ class LiveViews:
 
     def forget(self, live_view: LiveView) -> None:
         """Remove a view that has no subscribers left."""
-        del self.by_id[live_view.watch_id]
+        self.by_id.pop(live_view.watch_id, None)
         del self._by_service[live_view.service]
+        live_view.end()
+
+    def forget_unused(self) -> None:
+        """Remove all views that have no subscribers, including those of rejected watches."""
+        for live_view in list(self._by_service.values()):
+            if not live_view.refreshes and not live_view.watches:
+                self.forget(live_view)
 
     def is_behind(self, service: ServiceName, revision: Revision) -> bool:
         """Return True if a connected view of the service has not yet received ``revision``."""

@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -117,7 +118,7 @@ class Registry:
         self._writes = core.writes
         self._views = core.views
         self._session = core.session
-        self._services: dict[LiveService, Service] = {}
+        self._services: WeakValueDictionary[LiveService, Service] = WeakValueDictionary()
 
     # Registering instances
 
@@ -478,7 +479,8 @@ class Registry:
         """Return a live view of a service, from which instances can be picked.
 
         The view is updated in the background, so a pick sends no request. Calls with the same
-        arguments share one view.
+        arguments share one view. The client stops watching the service five minutes after the
+        last reference to the view is gone.
 
         Args:
             name: The service name, such as "orders" or "team-a/orders".

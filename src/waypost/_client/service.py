@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from threading import RLock
 from types import TracebackType
+from typing import Final
+from weakref import WeakSet
 
 import msgspec
 
@@ -24,6 +26,17 @@ from waypost.errors import Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
+
+IDLE_S: Final = 300.0
+"""How long a client keeps watching a service that it does not use.
+
+Watching the service again costs one round trip, which is negligible once in five minutes.
+"""
+EMPTY_IDLE_S: Final = 30.0
+"""The same limit as ``IDLE_S`` for a service without instances.
+
+The limit is shorter, because such a view has nothing that could be needed during an outage.
+"""
 
 
 class Service:
@@ -37,6 +50,7 @@ class Service:
     def __init__(self, live: "LiveService") -> None:
         self._live = live
         self._pool = live.pool
+        live.holders.add(self)
 
     @property
     def name(self) -> ServiceName:
@@ -154,6 +168,13 @@ class LiveService:
         """Whether the pool has been filled from a loaded view."""
         self.is_closed = False
         """Whether the client has been closed. If so, the view no longer receives updates."""
+        self.is_released = False
+        """Whether the client has stopped updating this object because it was not used."""
+        self.holders: WeakSet[object] = WeakSet()
+        """The objects, such as an application's handles, that prevent the release."""
+        self.idle_s = 0.0
+        """The connected time since the last use. Users that are not holders must reset it."""
+        self._in_flight = 0
         self.policy: PolicyName = policy
         self.pool = Pool(
             policy, random=random, clock=clock_ns, service=live_view.service, zone=near, panic=panic
@@ -190,6 +211,7 @@ class LiveService:
                     partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
         endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
+        self._in_flight += 1
         return StartedCall(self, endpoint, self._clock_ns())
 
     def end(self, started: "StartedCall", ok: bool | None) -> int:
@@ -200,6 +222,7 @@ class LiveService:
         endpoint, now_ns = started.endpoint, self._clock_ns()
         elapsed_ns = now_ns - started.began_ns
         with self._lock:
+            self._in_flight -= 1
             if ok is None:
                 self.pool.abandon(endpoint, elapsed_ns)
             else:
@@ -209,7 +232,20 @@ class LiveService:
     def release(self, started: "StartedCall") -> None:
         """Stop tracking a call without recording its duration. This is used for streaming calls."""
         with self._lock:
+            self._in_flight -= 1
             self.pool.abandon(started.endpoint)
+
+    def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
+        """Add to the idle time, and unsubscribe from the view if the limit is exceeded.
+
+        Return True if the service was released.
+        """
+        self.idle_s = 0.0 if self.holders or self._in_flight else self.idle_s + elapsed_s
+        if self.idle_s > (IDLE_S if self.records or self.pool.endpoints else EMPTY_IDLE_S):
+            self.is_released = True
+            self.live_view.on_weights.remove(self._weigh)
+            self.live_view.refreshes.remove(self.refresh)
+        return self.is_released
 
     def _weigh(self, weights: dict[str, float]) -> None:
         with self._lock:

@@ -103,6 +103,10 @@ class ServiceCache:
             del self._remembered[next(iter(self._remembered))]
         self.write_later(known.service, lambda: known)
 
+    def remembers(self, service: ServiceName) -> bool:
+        """Return True if the service has an entry in memory."""
+        return service in self._remembered
+
     def preload(self, instances: Iterable[Instance]) -> None:
         """Add static instances to the in-memory cache as healthy."""
         for instance in instances:

@@ -169,14 +169,14 @@ class CallRouter:
         self._view = view
         self.routes: dict[str, Route] = {}
         """The routes by host name, for services that have had at least one instance."""
-        _shared.routers.add(self)
+        _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
         return {**self.__dict__, "routes": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
-        _shared.routers.add(self)
+        _shared.add(self)
 
     def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:
         """Return True if the method, path or headers make an HTTP request safe to retry."""
@@ -213,7 +213,9 @@ class CallRouter:
 
     def route_to(self, name: str) -> Route:
         """Return the route to a service, without waiting for its instances to load."""
-        return _shared.route(self._client().service(name, **self._view))
+        client = self._client()
+        client.on_sweep.add(_shared.drop_released)
+        return _shared.route(client.service(name, **self._view))
 
     def _client(self) -> ClientCore:
         registry = self._registry
@@ -259,7 +261,10 @@ class CallRouter:
     def _decide(self, host: str, route: Route) -> Route | None:
         if route.service.records or route.has_had_instances:
             route.has_had_instances = True
-            return self.routes.setdefault(host, route)
+            self.routes[host] = route
+            if route.service.is_released:  # The client thread has just released the service.
+                self.routes.pop(host, None)
+            return route
         return None if route.is_host and self._for_resolver(host) else route
 
 
@@ -274,15 +279,28 @@ class _SharedClients:
     """
 
     def __init__(self) -> None:
-        self.routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()
+        self._routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()
         self.forget()
 
     def forget(self) -> None:
         self._lock = threading.Lock()
         self._clients: dict[str, BlockingRegistry] = {}
         self._routes: dict[LiveService, Route] = {}
-        for router in list(self.routers):
+        for router in list(self._routers):
             router.routes.clear()
+
+    def add(self, router: CallRouter) -> None:
+        with self._lock:
+            self._routers.add(router)
+
+    def drop_released(self) -> None:
+        """Remove the routes to released services, so that the next call watches them again."""
+        with self._lock:
+            self._routes = {s: route for s, route in self._routes.items() if not s.is_released}
+            for router in self._routers:
+                for host, route in router.routes.copy().items():
+                    if route.service.is_released:
+                        router.routes.pop(host, None)
 
     def client(self, address: str) -> BlockingRegistry:
         with self._lock:
@@ -293,7 +311,11 @@ class _SharedClients:
     def route(self, service: LiveService) -> Route:
         with self._lock:
             if service not in self._routes:
-                self._routes = {s: route for s, route in self._routes.items() if not s.is_closed}
+                self._routes = {
+                    s: route
+                    for s, route in self._routes.items()
+                    if not (s.is_closed or s.is_released)
+                }
                 self._routes[service] = Route(service)
             return self._routes[service]
 

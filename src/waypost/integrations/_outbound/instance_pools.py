@@ -1,6 +1,7 @@
 """Connection pools for the individual instances of a service.
 
-A pool is kept until its instance has been removed and the last call to that instance has ended.
+A pool is kept until its instance has been removed, or its service has been released, and the last
+call to that instance has ended.
 Pools are also keyed by host name, because a connection's certificate is verified for only one name.
 """
 
@@ -55,4 +56,5 @@ class InstancePools(Generic[_P]):
 
 
 def _has_left(service: LiveService, endpoint: Endpoint) -> bool:
-    return not endpoint.in_flight and service.pool.find(endpoint.id) is not endpoint
+    is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
+    return is_gone and not endpoint.in_flight

@@ -88,6 +88,7 @@ class Route:
         self.looks_again_s = float("inf") if self.is_host else monotonic() + _LOOKUP_LASTS_S
 
     def age(self, now_s: float) -> None:
+        self.service.idle_s = 0.0
         decay = _DECAY_PER_S ** (now_s - self.ages_s + 1)
         self.calls *= decay
         self._retries *= decay

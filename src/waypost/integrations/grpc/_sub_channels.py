@@ -162,6 +162,7 @@ class GrpcCall(BalancedCall[Any]):
     def waits_for_instance(self) -> bool:
         if not self.options.get("wait_for_ready") or self.method.channel.is_closed:
             return False
+        self.route.service.idle_s = 0.0
         return not self.route.service.pool.endpoints and self.left_s != 0
 
     @property
