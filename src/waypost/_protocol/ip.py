@@ -1,7 +1,8 @@
 """Parse IP addresses and recognize loopback hosts."""
 
-from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from waypost._protocol.name_caches import name_cache
 
 Address = IPv4Address | IPv6Address
 
@@ -12,7 +13,7 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" if found is None else found.is_loopback
 
 
-@lru_cache(maxsize=65_536)
+@name_cache(65_536)
 def read_address(text: str) -> Address | None:
     """Parse an IP address, or return None if the text is not a valid address.
 

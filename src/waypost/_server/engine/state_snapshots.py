@@ -35,6 +35,14 @@ SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
 
 A smaller log can be replayed quickly at startup, so a snapshot would not be worth the cost.
 """
+QUIET_S: Final = 300.0
+"""The time after which ``QUIET_LOG_BYTES_MIN`` of log growth is enough for a snapshot.
+
+The log stays in memory until the next snapshot. At a low write rate, memory use would otherwise
+rise for hours.
+"""
+QUIET_LOG_BYTES_MIN: Final = 256 << 10
+"""The log growth below which a snapshot would free too little memory to be worth writing."""
 _PAUSE_S: Final = 2.0
 """The minimum time between two small snapshots.
 
@@ -110,7 +118,7 @@ class OwnSnapshots:
         self._run = run
         self._task: asyncio.Task[None] | None = None
         self._size = 0
-        self._began_s = self._rests_until_s = 0.0
+        self._began_s, self._rests_until_s = time.monotonic(), 0.0
         self._retry: asyncio.TimerHandle | None = None
         self._compacted = 0
         self._staged: list[bytes] | None = None
@@ -155,7 +163,9 @@ class OwnSnapshots:
         """
         driver = self._driver
         is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
-        has_grown = driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size // 5)
+        is_old = time.monotonic() >= self._began_s + QUIET_S
+        bytes_min = QUIET_LOG_BYTES_MIN if is_old else SNAPSHOT_LOG_BYTES_MIN
+        has_grown = driver.applied_bytes >= max(bytes_min, self._size // 5)
         return (
             (has_grown or bool(self._failure))
             and (is_overdue or time.monotonic() >= self._rests_until_s)

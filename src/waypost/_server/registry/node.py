@@ -394,7 +394,7 @@ class Node:
             self.audit_trail.tick()
         if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:
             self.clients.rebalance(self.peers, now)
-        self.observers.tick(now)
+        self.observers.tick(now, self.catalog)
         for callback in self.on_tick:
             callback()
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection
 from typing import Final
 
+from waypost._protocol.name_caches import trim_name_caches
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.diagnostics.consumers import Consumers
 from waypost._server.registry.reads.check_listeners import CheckEvents
@@ -15,6 +16,13 @@ BOOKMARK_NS: Final = 10_000_000_000
 """How often the current revision is sent to idle watchers.
 
 With a recent revision, a watcher can resume after a reconnect without downloading a full snapshot.
+"""
+TRIM_NS: Final = 300_000_000_000
+"""How often the caches of parsed names are trimmed. Refilling them this rarely costs little."""
+_SPARE_NAMES: Final = 256
+"""The number of entries that a cache of parsed names may keep in addition to two per instance.
+
+The spare entries serve names that are not in the catalog, such as the addresses of clients.
 """
 
 
@@ -29,7 +37,7 @@ class Observers:
         self.consumers = Consumers()
         self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
         """Callbacks that receive the names of changed services before the watchers are notified."""
-        self._bookmarked_ns = now_ns
+        self._bookmarked_ns = self._trimmed_ns = now_ns
 
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
         """Notify the caches, watchers and waiting requests of the changes in one log entry."""
@@ -52,8 +60,11 @@ class Observers:
         self.check_events.restored(catalog)
         self.key_waits.wake_all()
 
-    def tick(self, now_ns: int) -> None:
-        """Send the current revision to all watchers once every ``BOOKMARK_NS``."""
+    def tick(self, now_ns: int, catalog: Catalog) -> None:
+        """Send the current revision to all watchers and trim the caches, when either is due."""
+        if now_ns - self._trimmed_ns >= TRIM_NS:
+            self._trimmed_ns = now_ns
+            trim_name_caches(2 * catalog.services.instance_count + _SPARE_NAMES)
         if now_ns - self._bookmarked_ns >= BOOKMARK_NS:
             self._bookmarked_ns = now_ns
             self.watches.bookmark()

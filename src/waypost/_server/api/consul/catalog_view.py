@@ -17,12 +17,12 @@ Consul's maintenance mode. As a result, ``?passing`` returns the same instances 
 import ipaddress
 import uuid
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
 from itertools import chain
 from typing import Any, Final
 
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.name_caches import name_cache
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     Extras,
@@ -141,7 +141,7 @@ def tagged(address: str) -> dict[str, str]:
     return dict(sorted(addresses.items()))
 
 
-@lru_cache(_KNOWN_MAX)
+@name_cache(_KNOWN_MAX)
 def family(address: str) -> str:
     """Return ``ipv4`` or ``ipv6`` for an IP address, or an empty string for a hostname."""
     try:

@@ -11,7 +11,6 @@ The qualified id depends only on the service id and the node. Two nodes can ther
 same service id concurrently without overwriting each other.
 """
 
-import functools
 import hashlib
 import re
 from collections.abc import Iterable
@@ -19,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.name_caches import name_cache
 from waypost.errors import Invalid
 from waypost.model import (
     NOTES_KEY,
@@ -93,7 +93,7 @@ def without_extras(meta: dict[str, str]) -> dict[str, str]:
     return {key: value for key, value in meta.items() if key != KEY} if KEY in meta else meta
 
 
-@functools.lru_cache(4096)
+@name_cache(4096)
 def _decoded(stored: str) -> Extras:
     try:
         return msgspec.json.decode(stored, type=Extras)

@@ -16,7 +16,6 @@ A datacenter (DC) is a site. If the name includes a datacenter, only that site i
 This module does not access the catalog.
 """
 
-import functools
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
@@ -24,6 +23,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.name_caches import name_cache
 from waypost._server.api.dns.message import LABEL_BYTES_MAX, NAME_BYTES_MAX, Labels, write_name
 from waypost._server.api.dns.settings import DATACENTER, DOMAINS
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -41,7 +41,7 @@ _PLAIN_PROTOCOLS: Final = ("tcp", "udp")
 _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
 
-@functools.lru_cache(_CACHED)
+@name_cache(_CACHED)
 def read_host(host: str) -> bytes | Labels | None:
     """Parse a host as a packed IP address or DNS labels, or return None if it is neither."""
     if host.lower().rstrip(".") == "localhost":

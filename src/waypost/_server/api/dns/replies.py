@@ -48,6 +48,11 @@ CACHE_ENTRIES_MAX: Final = 8_192
 Clients can query any number of distinct names, so the cache needs a limit. It is cleared when the
 limit is reached.
 """
+CACHE_S: Final = 300.0
+"""How long the cache may grow before it is cleared, which frees the replies for unused names.
+
+Rebuilding each reply once in this time costs little.
+"""
 CACHE_BYTES_MAX: Final = 64 << 20
 """The limit on the estimated size of the cache, in bytes.
 
@@ -174,6 +179,7 @@ class Replies:
         self._forwards = forwards
         self._cache: tuple[dict[bytes, _CachedReply], dict[bytes, _CachedReply]] = ({}, {})
         self._cache_bytes = 0
+        self._cleared_s = now_s()
 
     def reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
         """Return the encoded reply to a query, or None if the message should be ignored.
@@ -196,7 +202,7 @@ class Replies:
         """Clear the cache."""
         for each in self._cache:
             each.clear()
-        self._cache_bytes = 0
+        self._cache_bytes, self._cleared_s = 0, self._now_s()
 
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
         """Return an error reply without records."""
@@ -267,6 +273,7 @@ class Replies:
         if (
             sum(map(len, self._cache)) >= CACHE_ENTRIES_MAX
             or self._cache_bytes + cached.size > CACHE_BYTES_MAX
+            or self._now_s() - self._cleared_s > CACHE_S
         ):
             self.forget()
         self._cache[over_tcp][key] = cached

@@ -47,6 +47,11 @@ CACHE_BYTES_MAX: Final = 48 << 20
 Without a limit, a client could exhaust the memory by requesting one service under many different
 spellings of its name.
 """
+SWEEP_MS: Final = 60_000
+"""How often the cached host lists of services without instances are dropped.
+
+A sweep visits every cached list, so it should not run on every request.
+"""
 _PAYLOADS_MAX: Final = 16
 """The maximum number of cached payloads per host list.
 
@@ -78,6 +83,14 @@ class _Budget:
     def __init__(self) -> None:
         self._sizes: OrderedDict[HostList, int] = OrderedDict()
         self._total = 0
+        self._swept_ms = 0
+
+    def sweep(self, now_ms: int) -> None:
+        """Drop the lists of services without instances, at most once in ``SWEEP_MS``."""
+        if abs(now_ms - self._swept_ms) >= SWEEP_MS:
+            self._swept_ms = now_ms
+            for hosts in [hosts for hosts in self._sizes if hosts.is_gone]:
+                self._total -= self._sizes.pop(hosts)
 
     def keep(self, hosts: "HostList", size: int) -> None:
         """Record the new size of a host list, in bytes.
@@ -123,6 +136,11 @@ class HostList:
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
         """The encoded responses and pushes for the current hosts, each with its timestamp."""
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the service has no instances."""
+        return not any(map(self.reads.catalog.service_revision, self.services))
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
         """Return the hosts as a JSON array.
@@ -313,6 +331,7 @@ class CatalogView:
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
+            self._budget.sweep(self._wall_ms())
             hosts = self._in_use[key] = kind(
                 self._across, self._wall_ms, name, services, self._budget
             )

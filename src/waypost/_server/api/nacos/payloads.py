@@ -8,11 +8,11 @@ ignored.
 Source: ``nacos_grpc_service.proto`` and ``com.alibaba.nacos.api.remote`` in Nacos 3.1.
 """
 
-import functools
 from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.name_caches import name_cache
 from waypost._server.catalog.permissions import NEEDS_TOKEN
 from waypost._server.interop import protobuf
 from waypost._server.interop.nacos.instances import Host
@@ -225,7 +225,7 @@ def split_payload(payload: bytes) -> tuple[Header, bytes]:
     return _read_metadata(fields.octets(_METADATA)), body
 
 
-@functools.lru_cache(4_096)
+@name_cache(4_096)
 def _header_before(head: bytes, body_size: int) -> Header | None:
     """Parse the header from ``head``, the part of a payload that precedes the JSON body.
 

@@ -15,11 +15,11 @@ See gRFC A27 (xDS-based global load balancing) and Envoy's ``endpoint_components
 import ipaddress
 from collections import Counter
 from collections.abc import Collection, Iterable
-from functools import lru_cache
 from typing import Final
 
 import msgspec
 
+from waypost._protocol.name_caches import name_cache
 from waypost.model import Record, resolvable
 
 HEALTHY: Final = 1
@@ -100,7 +100,7 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
     ]
 
 
-@lru_cache(32_768)
+@name_cache(32_768)
 def numeric(host: str) -> str:
     """Return the canonical form of an IP address, or "" if ``host`` is not an IP address.
 

@@ -17,12 +17,12 @@ protocol specification.
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable
-from functools import lru_cache
 from importlib import import_module
 from typing import Any, Final
 
 import msgspec
 
+from waypost._protocol.name_caches import name_cache
 from waypost._server.api.xds.endpoints import Locality, XdsEndpoint, localities_of, numeric
 from waypost._server.api.xds.names import name_of, service_of
 from waypost._server.interop import protobuf
@@ -182,7 +182,7 @@ def _locality(locality: Locality) -> bytes:
     return protobuf.message(2, _encoded(message) + endpoints)
 
 
-@lru_cache(_ENDPOINT_CACHE_MAX)
+@name_cache(_ENDPOINT_CACHE_MAX)
 def _endpoint(endpoint: XdsEndpoint) -> bytes:
     """Encode one entry of a locality's ``lb_endpoints`` field."""
     address = {"address": endpoint.host, "port_value": endpoint.port}

@@ -8,13 +8,13 @@ there is no plain form or if another Nacos name has already claimed it.
 Each instance stores its Nacos name in its metadata, so no mapping table is needed.
 """
 
-import functools
 import re
 from hashlib import sha256
 from typing import Final
 
 import msgspec
 
+from waypost._protocol.name_caches import name_cache
 from waypost.errors import Invalid
 from waypost.model import NACOS_ALIAS_KEY, NACOS_NAME_KEY, Instance, ServiceName, validate_service
 
@@ -79,7 +79,7 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
         return NACOS_NAME_KEY not in meta or name_of(instance) == self
 
 
-@functools.lru_cache(16_384)
+@name_cache(16_384)
 def read_name(namespace: str | None, group: str | None, name: str | None) -> NacosName:
     """Parse a client's service name, which may be ``GROUP@@name``, or raise ``Invalid``."""
     namespace = read_part("namespace", namespace or PUBLIC, 64)

@@ -1,0 +1,30 @@
+"""Function caches whose keys come from clients, such as service names and addresses.
+
+These caches are sized for the largest catalogs. In a small registry whose names keep changing, they
+would fill for days with the results for instances that are gone, so each node trims them.
+"""
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, TypeVar, cast
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+_caches: list[Any] = []
+
+
+def name_cache(entries_max: int) -> Callable[[_Function], _Function]:
+    """Return a decorator like ``functools.lru_cache``, whose cache ``trim_name_caches`` knows."""
+
+    def decorate(function: _Function) -> _Function:
+        cached = lru_cache(entries_max)(function)
+        _caches.append(cached)
+        return cast("_Function", cached)
+
+    return decorate
+
+
+def trim_name_caches(entries_max: int) -> None:
+    """Clear each cache that has more than ``entries_max`` entries."""
+    for cached in _caches:
+        if cached.cache_info().currsize > entries_max:
+            cached.cache_clear()
