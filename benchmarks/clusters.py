@@ -95,6 +95,16 @@ class OurCluster:
     def http(self, name: str) -> str:
         return f"127.0.0.1:{self._ports[name][1]}"
 
+    def listeners(self, name: str) -> dict[str, str]:
+        """Wait until a member has started, and return the address of each of its APIs."""
+
+        def ready_lines() -> list[str]:
+            lines = (self._directory / f"{name}.log").read_text().splitlines()
+            return [line for line in lines if line.startswith("{") and line.endswith("}")]
+
+        wait_for(lambda: bool(ready_lines()), f"node {name}")
+        return json.loads(ready_lines()[-1])
+
 
 class EtcdCluster:
     """Three etcd processes with the default heartbeat (100 ms) and election timeout (1,000 ms)."""
@@ -134,9 +144,12 @@ class EtcdCluster:
 
 
 @contextlib.contextmanager
-def our_cluster(engine: str, python: str = PYTHON) -> Iterator[OurCluster]:
+def our_cluster(engine: str, python: str = PYTHON, *options: str) -> Iterator[OurCluster]:
     """Run a three-node Waypost cluster, using the build that is installed in ``python``."""
-    with _directory() as directory, _running(OurCluster(engine, directory, python)) as cluster:
+    with (
+        _directory() as directory,
+        _running(OurCluster(engine, directory, python, *options)) as cluster,
+    ):
         yield cluster
 
 
