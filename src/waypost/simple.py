@@ -39,7 +39,7 @@ from waypost._client.service import LiveService
 from waypost._protocol.host_port import url_host
 from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
 from waypost.balance.pool import validate_policy
-from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
+from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
 from waypost.integrations._outbound.balanced_call import FailureKind, SyncCall
 from waypost.integrations._outbound.balancer import (
     SAFE_METHODS,
@@ -65,6 +65,11 @@ CHOSEN_MAX: Final = 4096
 """The maximum number of provider URLs that a consumer remembers from ``get_service_url``.
 
 The limit keeps the URLs of removed providers from accumulating in memory.
+"""
+CHOSEN_SPARE: Final = 256
+"""The number of remembered URLs above which those of removed providers are forgotten.
+
+Below this number, a call to a removed provider's URL still fails over to another provider.
 """
 SCHEME: Final = "scheme"
 """The metadata key for the scheme of a provider's URL."""
@@ -447,6 +452,7 @@ class _Http:
 class _Choice(NamedTuple):
     """The provider that ``get_service_url`` most recently picked for one scheme, host and port."""
 
+    registry: ServiceRegistry
     service: LiveService
     endpoint: Endpoint
     is_ambiguous: bool
@@ -592,8 +598,8 @@ class ServiceConsumer:
                 "ServiceConsumer('orders').",
                 field="name",
             )
-        view = (registry or self._registry)._view(name, self._policy)  # pyright: ignore[reportPrivateUsage]
-        service = live_service_of(view)
+        registry = registry or self._registry
+        service = self._service(registry, name)
         endpoint = service.pool.pick()
         url = url_of(endpoint.instance)
         with self._lock:
@@ -601,10 +607,24 @@ class ServiceConsumer:
             is_ambiguous = last is not None and (
                 last.is_ambiguous or last.service.name != service.name
             )
-            self._chosen[_origin(url)] = _Choice(service, endpoint, is_ambiguous)
-            if len(self._chosen) > CHOSEN_MAX:
-                del self._chosen[next(iter(self._chosen))]
+            self._chosen[_origin(url)] = _Choice(registry, service, endpoint, is_ambiguous)
+            if last is None and len(self._chosen) > CHOSEN_SPARE:
+                self._forget_oldest()
         return url
+
+    def _service(self, registry: ServiceRegistry, name: str) -> LiveService:
+        return live_service_of(registry._view(name, self._policy))  # pyright: ignore[reportPrivateUsage]
+
+    def _forget_oldest(self) -> None:
+        """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
+        gone = (
+            origin
+            for origin, (_, service, endpoint, _) in self._chosen.items()
+            if len(self._chosen) > CHOSEN_MAX
+            or service.is_released
+            or service.pool.find(endpoint.id) is not endpoint
+        )
+        self._chosen.pop(next(gone, ""), None)
 
     def start(self) -> "httpx2.Response":
         """Pick a provider of this consumer's service, and send it a GET request.
@@ -649,6 +669,10 @@ class ServiceConsumer:
         choice = self._chosen.get(_origin(url))
         if choice is None:
             return self._http.client(keep_alive=False).request(method, url, **options)
+        if choice.service.is_released:  # Failing over requires the current providers.
+            with suppress(WaypostError):
+                service = self._service(choice.registry, choice.service.name)
+                choice = choice._replace(service=service)
         return _ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()
 
     def close(self) -> None:

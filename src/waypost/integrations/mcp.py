@@ -11,7 +11,6 @@ that holds its session.
 """
 
 import asyncio
-from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from time import monotonic
@@ -19,7 +18,9 @@ from typing import Any, Final, Unpack
 
 import httpx2
 
+from waypost._client.core import SWEEP_S
 from waypost._client.extras import missing_integration
+from waypost._client.service import LiveService
 from waypost._protocol.agents.mcp_messages import (
     EVENT,
     READS,
@@ -86,7 +87,8 @@ async def server(
 class _McpServer:
     """The cached state of the MCP server at one URL."""
 
-    def __init__(self) -> None:
+    def __init__(self, service: LiveService) -> None:
+        self.service = service
         self.sessions: dict[str, Endpoint] = {}
         self.wants_address = False
         """Whether to send the instance's address in the ``Host`` header instead of the service
@@ -102,6 +104,13 @@ class _McpServer:
         """
         self.hints_end_s = 0.0
         self.listing = asyncio.Lock()
+
+    def drop_lost_sessions(self) -> None:
+        """Forget the sessions of removed replicas, and hold the service only for the others."""
+        find = self.service.pool.find
+        self.sessions = {id_: at for id_, at in self.sessions.items() if find(at.id) is at}
+        if not self.sessions:
+            self.service.holders.discard(self)
 
 
 class AsyncTransport(Httpx2Transport):
@@ -126,10 +135,25 @@ class AsyncTransport(Httpx2Transport):
                 ``TransportOptions``.
         """
         super().__init__(balancer, **options)
-        self._servers = defaultdict[tuple[str, str], _McpServer](_McpServer)
+        self._servers = dict[tuple[str, str], _McpServer]()
+        self._sweeps_s = 0.0
+
+    def _server(self, route: Route, key: tuple[str, str]) -> _McpServer:
+        """Return the state of the server at a host and path, and drop state that is obsolete."""
+        if monotonic() >= self._sweeps_s:
+            self._sweeps_s = monotonic() + SWEEP_S
+            for known in self._servers.values():
+                known.drop_lost_sessions()
+            self._servers = {
+                key: known for key, known in self._servers.items() if not known.service.is_released
+            }
+        known = self._servers.get(key)
+        if known is None or known.service is not route.service:
+            known = self._servers[key] = _McpServer(route.service)
+        return known
 
     async def _call(self, route: Route, request: Any) -> Any:
-        known = self._servers[request.url.host, request.url.path]
+        known = self._server(route, (request.url.host, request.url.path))
         message, session = message_in(await request.aread()), request.headers.get(SESSION_HEADER)
         if session is not None:
             replica = known.sessions.get(session)
@@ -151,6 +175,7 @@ class AsyncTransport(Httpx2Transport):
         finally:
             if session and request.method == "DELETE":
                 known.sessions.pop(session, None)
+                known.drop_lost_sessions()
 
     async def _learn_hints(
         self, route: Route, call: httpx2.Request, message: JsonRpc, known: _McpServer
@@ -235,6 +260,7 @@ class _McpCall(AsyncHttpxCall):
                 await events.wait_for_first()
         if self._replica is None and SESSION_HEADER in response.headers:
             self._known.sessions[response.headers[SESSION_HEADER]] = endpoint
+            self._known.service.holders.add(self._known)
         return response
 
 
