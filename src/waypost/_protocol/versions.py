@@ -22,6 +22,8 @@ V3: Final = 3
 """The version that isolates identities from each other and bounds the state that they can create.
 
 Its rules are:
+
+- The outcomes that deduplicate a client's writes expire (see ``deduplication.EXPIRY_MS``).
 """
 NEWEST: Final = V3
 """The highest cluster version that this build supports. New clusters start with this version."""

@@ -18,9 +18,10 @@ from waypost._protocol.commands import (
     encode_batch,
     encode_part,
 )
+from waypost._protocol.versions import V2
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.deduplication import Origins
+from waypost._server.catalog.deduplication import EXPIRY_MS, Origins
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
 
@@ -225,3 +226,38 @@ def test_frames_of_windows_are_bounded_by_what_they_tell() -> None:
         apply_entry(catalog, index, LogBatch(1, [part], [Origin(f"c-{index}", 1)]))
 
     assert len(list(dump(catalog, chunk_bytes=1, with_history=False))) == 1 + 1 + 5
+
+
+def write_at(catalog: Catalog, now_ms: int, client: str, seq: int = 1) -> bool:
+    """Apply a write of two commands, and return True if it was recognized as a duplicate."""
+    batch = LogBatch(now_ms, [takeover(seq)], [Origin(client, seq)])
+    return bool(apply_entry(catalog, catalog.revision + 1, batch).repeated)
+
+
+def test_idle_clients_expire_even_across_a_snapshot() -> None:
+    catalog = Catalog()
+    write_at(catalog, EXPIRY_MS - 1, "gone")
+    write_at(catalog, EXPIRY_MS - 1, "active")
+    write_at(catalog, EXPIRY_MS, "active", 2)
+    catalog = load(dump(catalog))
+    assert write_at(catalog, 2 * EXPIRY_MS - 1, "gone")
+
+    assert write_at(catalog, 2 * EXPIRY_MS, "active", 2)
+
+    assert [client for client, _ in catalog.origins.windows()] == ["active"]
+    assert [write for write, _ in catalog.origins.bulk()] == [("active", 2)]
+
+
+def test_retry_after_a_long_outage_of_the_cluster_is_deduplicated() -> None:
+    catalog = Catalog()
+    write_at(catalog, EXPIRY_MS, "c-1")
+
+    assert write_at(catalog, 100 * EXPIRY_MS, "c-1")
+
+
+def test_clients_do_not_expire_before_cluster_version_3() -> None:
+    catalog = Catalog(version=V2)
+    for period in range(5):
+        write_at(catalog, period * EXPIRY_MS, f"c-{period}")
+
+    assert (len(catalog.origins), catalog.origins.mark) == (5, 0)

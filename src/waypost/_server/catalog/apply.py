@@ -54,6 +54,7 @@ from waypost._protocol.commands import (
     decode_command,
     encode_part,
 )
+from waypost._protocol.versions import V3
 from waypost._server.catalog import (
     checks,
     draft,
@@ -67,6 +68,7 @@ from waypost._server.catalog import (
 )
 from waypost._server.catalog import identities as identity_table
 from waypost._server.catalog import instances as instance_commands
+from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.ownership import changes_no_share, release_what_ended, run_as_owner
 from waypost._server.catalog.state import Applied, Catalog
@@ -76,7 +78,10 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     """Apply the log entry at ``index`` to the catalog, and return its outcomes and changes."""
     assert index > catalog.revision, (index, catalog.revision)
     catalog.revision = index
-    catalog.now_ms = max(catalog.now_ms, batch.stamp_ms)
+    if batch.stamp_ms > catalog.now_ms:
+        if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS and catalog.version >= V3:
+            catalog.origins.expire(index)
+        catalog.now_ms = batch.stamp_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed

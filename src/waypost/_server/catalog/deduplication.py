@@ -8,7 +8,8 @@ thesis.
 
 The window size, the number of clients and the saved outcomes of multi-command writes are all
 bounded. A write that is older than its client's window may or may not have been applied, so it is
-refused. A client without a window is treated as new.
+refused. A window expires when its client has stopped writing, and a client without a window is
+treated as new.
 
 Invariants:
 
@@ -19,7 +20,7 @@ Invariants:
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
@@ -34,6 +35,12 @@ CLIENTS_MAX: Final = 65_536
 
 The limit bounds memory use and the size of snapshots.
 """
+EXPIRY_MS: Final = 600_000
+"""The minimum time for which a window outlives its client's last write, in cluster time.
+
+Windows expire whenever the time passes a multiple of this value, so they last up to twice as long.
+Clients stop retrying a write after seconds, which leaves a wide margin.
+"""
 BULK_MAX: Final = 1 << 20
 """The maximum total number of outcomes that are saved for multi-command writes.
 
@@ -43,6 +50,11 @@ _BULK_WRITE: Final = 8
 """The overhead of saving one multi-command write, measured in outcomes.
 
 Each saved write counts toward ``BULK_MAX`` with its number of outcomes plus this overhead.
+"""
+_EXPIRED_MAX: Final = 8_192
+"""The maximum number of entries per table that expire together, which takes about 15 ms.
+
+If clients come and go faster than this, the tables reach their size limits within hours.
 """
 _FORGOTTEN_SHARE: Final = 64
 """When a table is full, the oldest 1/64 of its entries are evicted together.
@@ -74,7 +86,7 @@ The outcomes are stored encoded, because decoded outcomes need eight times as mu
 class Origins:
     """The recent writes of the most recently active clients."""
 
-    __slots__ = ("_bulk", "_bulk_count", "_bulk_max", "_clients_max", "_windows", "is_read")
+    __slots__ = ("_bulk", "_bulk_count", "_bulk_max", "_clients_max", "_windows", "is_read", "mark")
 
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
@@ -83,6 +95,8 @@ class Origins:
 
         During that time, a client's list of recent writes must be copied before it is modified.
         """
+        self.mark: Revision = 0
+        """The revision of the last expiry. Earlier writes expire next time."""
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
@@ -138,6 +152,26 @@ class Origins:
                     self._keep_bulk(client, seq, results)
             outcomes.append(results)
         return outcomes, repeated
+
+    def expire(self, index: Revision) -> None:
+        """Forget the clients and the multi-command outcomes from before the previous call."""
+        windows, bulk, mark = self._windows, self._bulk, self.mark
+
+        def is_idle(client: str) -> bool:
+            return max(_column(windows[client], 1)) < mark
+
+        def is_old(write: tuple[str, int]) -> bool:
+            window = windows.get(write[0])
+            if window is None or write[1] < cast("int", window[0]):
+                return True
+            revisions = dict(zip(_column(window, 0), _column(window, 1), strict=True))
+            return revisions.get(write[1], 0) < mark
+
+        for client in list(takewhile(is_idle, islice(windows, _EXPIRED_MAX))):
+            del windows[client]
+        for write in list(takewhile(is_old, islice(bulk, _EXPIRED_MAX))):
+            self._bulk_count -= bulk.pop(write)[0] + _BULK_WRITE
+        self.mark = index
 
     def restore_window(self, client: str, fields: list[int | Refused | bytes | None]) -> None:
         """Restore a client's recent writes from a snapshot."""
@@ -195,6 +229,10 @@ class Origins:
         while self._bulk_count > self._bulk_max:
             for oldest in _oldest(bulk):
                 self._bulk_count -= bulk.pop(oldest)[0] + _BULK_WRITE
+
+
+def _column(window: Window, field: int) -> Iterator[int]:
+    return cast("Iterator[int]", islice(window, field, None, FIELDS))
 
 
 def _oldest(retained: dict[_Key, Any]) -> list[_Key]:

@@ -26,13 +26,14 @@ payload is a positional MessagePack array whose first element is the frame kind:
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
     24 Version  [24, cluster version]
+    32 Mark     [32, revision at which windows last expired]
 
 The frames appear in this order:
 
 1. One Head, which contains the counts that the loader uses to verify completeness, and Version.
 2. Access, Identity and Owned.
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
-4. Sessions, Windows and Bulk.
+4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
 6. Checked, Checks, Nodes and Revisions.
 7. The history, which consists of Block frames and one Latest.
@@ -167,6 +168,10 @@ class _Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     windows: list[tuple[str, list[int | Refused | bytes | None]]]
 
 
+class _Mark(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
+    revision: Revision
+
+
 class _Bulk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     writes: list[tuple[str, int, list[Outcome]]]
 
@@ -248,6 +253,7 @@ _Payload = (
     | _Records
     | _Windows
     | _Bulk
+    | _Mark
     | _CheckFrame
     | _KeyspaceFrame
     | _AccessFrame
@@ -362,6 +368,7 @@ def _captured(
         _keyspace_frames(catalog) if has_keyspace else (),
         _session_frames(sessions),
         _origin_frames(origins.windows(), origins.bulk()),
+        [_Mark(origins.mark)] if origins.mark else (),
         _service_frames(services),
         _check_frames(checked, of_nodes, entries, revisions),
         _history_frames(catalog.history) if with_history else (),
@@ -539,6 +546,8 @@ class _Loader:
                 self._take_records(payload)
             case _Windows():
                 self._take_windows(payload)
+            case _Mark():
+                catalog.origins.mark = payload.revision
             case _Bulk():
                 for client, seq, outcomes in payload.writes:
                     catalog.origins.restore_bulk(client, seq, outcomes)
