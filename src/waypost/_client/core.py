@@ -147,16 +147,11 @@ class ClientCore:
         return self._client_loop.call(begin)
 
     def sweep(self) -> None:
-        """Release the services and watches that are no longer used, and schedule the next sweep.
-
-        Nothing is released during an outage, because the instances could not be loaded again.
-        """
+        """Release the services and watches that are no longer used, and schedule the next sweep."""
         self._sweep_timer.cancel()
         self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)
-        if self.views.connection is None:
-            return
         for key, service in list(self._services.items()):
-            if service.unsubscribe_if_idle(SWEEP_S):
+            if service.live_view.is_replaceable and service.unsubscribe_if_idle(SWEEP_S):
                 del self._services[key]
         self.views.forget_unused()
         for callback in list(self.on_sweep):

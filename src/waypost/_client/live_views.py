@@ -116,6 +116,11 @@ class LiveView:
         return self.view.source is not None
 
     @property
+    def is_replaceable(self) -> bool:
+        """Whether the view may be dropped. During an outage, it could not be loaded again."""
+        return self.view.source in (None, "follower") or self.error is not None
+
+    @property
     def age_s(self) -> float:
         """The time since the data was last known to be current, in seconds."""
         return max(0.0, time.time() - self.as_of_s)
@@ -377,7 +382,7 @@ class LiveViews:
     def forget_unused(self) -> None:
         """Remove all views that have no subscribers, including those of rejected watches."""
         for live_view in list(self._by_service.values()):
-            if not live_view.refreshes and not live_view.watches:
+            if live_view.is_replaceable and not live_view.refreshes and not live_view.watches:
                 self.forget(live_view)
 
     def is_behind(self, service: ServiceName, revision: Revision) -> bool:

@@ -10,6 +10,7 @@ import pytest
 from simulator.simdisk import SimDisk
 from waypost._protocol.wire import Resolve
 from waypost._server.cluster.startup import NodeConfig, open_node
+from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -279,4 +280,21 @@ async def test_cluster_time_goes_on_after_a_restart() -> None:
     await world.open()
     await world.register(2)
     assert world.node.catalog.now_ms >= before
+    await world.node.stop()
+
+
+async def test_slowly_growing_log_is_truncated_after_a_while(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(state_snapshots, "QUIET_LOG_BYTES_MIN", 1)
+    world = World(SimDisk())
+    await world.open()
+    await world.register(0)
+    snapshots = world.engine._snapshots
+    assert not snapshots.is_due
+    assert not snapshots.is_writing
+
+    monkeypatch.setattr(state_snapshots, "QUIET_S", 0.0)
+
+    assert snapshots.is_due
     await world.node.stop()

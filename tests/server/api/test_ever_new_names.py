@@ -1,0 +1,95 @@
+"""A node keeps nothing for the services, keys, sessions and clients that are gone."""
+
+import asyncio
+import gc
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import closing
+from types import FunctionType, ModuleType
+
+import pytest
+from benchmarks.soak import rounds
+from tests.server.api.mounted import Mounted, mounted
+
+from waypost._protocol import name_caches
+from waypost._server.api.agents import directory
+from waypost._server.api.dns import replies
+from waypost._server.api.nacos import catalog_view as nacos_view
+from waypost._server.catalog.deduplication import EXPIRY_MS
+from waypost._server.catalog.tables import keys
+from waypost._server.registry import observers
+from waypost.testing._controller import FakeClock
+
+ROUNDS = 20
+BOUNDED = {
+    "Cache._cache",
+    "ConsensusTrace.writes",
+    "Consumers._emptied",
+    "History._latest_services",
+    "History.latest",
+    "InstanceIndex._hints",
+    "Log._entries",
+    "RepeatedRequests._scopes",
+    "RepeatedRequests.get",
+}
+"""Tables whose size limit is reached within minutes at one round per second, and their contents."""
+
+
+def attributes(owner: object) -> Iterator[tuple[str, object]]:
+    slots = (name for kind in type(owner).__mro__ for name in getattr(kind, "__slots__", ()))
+    for name in {*getattr(owner, "__dict__", ()), *slots} - {"__weakref__", "__dict__"}:
+        yield f"{type(owner).__name__}.{name}", getattr(owner, name, None)
+
+
+def sizes(root: object) -> Counter[str]:
+    """Count the items of all containers that ``root`` refers to, by owning attribute."""
+    counts, seen, queue = Counter[str](), set[int](), deque([("", root)])
+    while queue:
+        path, value = queue.popleft()
+        if id(value) in seen or path in BOUNDED or isinstance(value, type | ModuleType):
+            continue
+        seen.add(id(value))
+        if isinstance(value, dict | list | set | deque):
+            counts[path] += len(value)
+        if type(value).__module__.startswith("waypost") and not isinstance(value, dict | tuple):
+            queue.extend(attributes(value))
+        elif isinstance(value, FunctionType):
+            queue.extend((path, cell) for cell in value.__closure__ or ())
+        else:
+            queue.extend((path, each) for each in gc.get_referents(value))
+    counts["name caches"] = sum(each.cache_info().currsize for each in name_caches._caches)
+    return counts
+
+
+async def churn(server: Mounted, clock: FakeClock, prefix: str) -> Counter[str]:
+    """Run the rounds, let their leftovers expire, and return the sizes of the node's tables."""
+    node, addresses = server.server.node, server.server.addresses
+    with closing(rounds.Rounds(addresses)) as load:
+        for number in range(ROUNDS + 3):
+            if number >= ROUNDS:  # Some tables are only pruned by later requests.
+                for _ in range(8):
+                    clock.move(EXPIRY_MS * 1_000_000 // 8)
+                    node.tick()
+                    await server.register("clock", "clock")
+            await asyncio.to_thread(load.run, f"{prefix}{number}")
+    assert list(load.results) == ["ok"]
+    return sizes(server.server)
+
+
+async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name, value in [
+        (rounds, "REPLICAS", 1),
+        (keys, "GRAVES_MAX", 2),
+        (keys, "_FORGOTTEN_SHARE", 2),
+        (directory, "DELETED_MAX", 2),
+        (observers, "_SPARE_NAMES", 0),
+        (replies, "CACHE_S", 0),
+        (nacos_view, "SWEEP_MS", 0),
+    ]:
+        monkeypatch.setattr(module, name, value)
+    clock = FakeClock()
+    async with mounted(clock=clock, dns_port=0, xds_port=0) as server:
+        before = await churn(server, clock, "a")
+        after = await churn(server, clock, "b")
+
+    assert {path: n for path, n in (after - before).items() if n >= ROUNDS // 2} == {}
