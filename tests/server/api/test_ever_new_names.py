@@ -6,6 +6,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import closing
 from types import FunctionType, ModuleType
+from unittest.mock import Mock
 
 import pytest
 from benchmarks.soak import rounds
@@ -18,6 +19,7 @@ from waypost._server.api.nacos import catalog_view as nacos_view
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers
+from waypost.errors import Unauthenticated
 from waypost.testing._controller import FakeClock
 
 ROUNDS = 20
@@ -93,3 +95,16 @@ async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatc
         after = await churn(server, clock, "b")
 
     assert {path: n for path, n in (after - before).items() if n >= ROUNDS // 2} == {}
+
+
+async def test_usage_counters_of_revoked_identities_are_freed() -> None:
+    async with mounted() as server:
+        tracker = server.server.node.connection_tracker
+        for number in range(ROUNDS):
+            revoked = Mock(has_token=True)
+            revoked.identity.name, revoked.identity.grants.admin = f"job-{number}", False
+            revoked.refresh.side_effect = Unauthenticated("The token was revoked.")
+            tracker.usage_of(revoked, "127.0.0.1")
+            tracker.exposed(revoked, "127.0.0.1")
+
+        assert (len(tracker._by_identity), len(tracker._exposed)) == (1, 1)

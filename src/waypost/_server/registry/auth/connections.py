@@ -247,7 +247,16 @@ class ConnectionTracker:
         if principal.identity.grants.admin:
             return None
         who = principal.identity.name
-        return self._by_identity.get(who) or self._by_identity.setdefault(who, self._new(who))
+        if who not in self._by_identity:
+            self._forget_revoked()
+            self._by_identity[who] = self._new(who)
+        return self._by_identity[who]
+
+    def _forget_revoked(self) -> None:
+        """Drop the counters of revoked identities, once they outnumber the existing ones."""
+        names = self.node.catalog.identities.by_name
+        if len(self._by_identity) > 2 * len(names):
+            self._by_identity = {who: use for who, use in self._by_identity.items() if who in names}
 
     def _new(self, who: str) -> Usage:
         return Usage(who, self.limits, self.node.clock)
@@ -268,6 +277,11 @@ class ConnectionTracker:
         name = principal.identity.name
         if name not in self._exposed:
             log.warning("%s", _exposure(name, address))
+            for other, (earlier, _) in list(self._exposed.items()):
+                try:
+                    earlier.refresh()
+                except Unauthenticated:
+                    del self._exposed[other]
         self._exposed[name] = principal, address
 
     def unsecured(self, insecure_reason: str = "") -> list[str]:
