@@ -153,6 +153,22 @@ async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
         assert await first.closed == "switched to another node"
 
 
+async def test_closing_during_a_failover_closes_both_connections() -> None:
+    async with scenario(2) as (channel, ear, nodes):
+        first = await ear.received.get()
+        assert first is not None
+        request = asyncio.create_task(first.request(wire.STATUS))
+        await nodes[0].expect(wire.STATUS)
+        nodes[0].peer.send(wire.GOING, 0)
+        await ear.received.get()
+
+        await channel.close()
+
+        assert await first.closed == "closed by this client"
+        with pytest.raises(Unavailable):
+            await request
+
+
 async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere() -> None:
     async with scenario(2) as (_, ear, nodes):
         first = await ear.received.get()

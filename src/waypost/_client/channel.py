@@ -86,6 +86,8 @@ class Channel:
         self._is_static = options.static is not None
         self._random = random
         self._spreading: asyncio.TimerHandle | None = None
+        self._retiring: set[Connection] = set()
+        """The earlier connections that are still open after a failover."""
         self._token_warning: asyncio.TimerHandle | None = None
         self._failover = Failover(options.addresses, random)
         self._listener: ChannelListener
@@ -205,6 +207,8 @@ class Channel:
         self._task.cancel()
         await asyncio.wait([self._task])
         self._notify_waiters()
+        for retiring in list(self._retiring):
+            retiring.abort("closed by this client")
         if (connection := self._connection) is not None:
             self._connection = None
             connection.close()
@@ -285,6 +289,8 @@ class Channel:
             else:
                 connection.retire(RETIRE_S)
 
+        self._retiring.add(connection)
+        connection.closed.add_done_callback(lambda _: self._retiring.discard(connection))
         late = self._loop.call_later(HAND_OVER_S, end)
         # The listener sends its first requests on the new connection later in this event loop
         # iteration. Call wait_for_responses() in the next iteration, so that it also waits for
