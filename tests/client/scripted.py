@@ -140,6 +140,11 @@ async def scripted() -> AsyncIterator[ScriptedNode]:
     try:
         yield node
     finally:
+        # asyncio leaks a socket that it has accepted but not yet set up when the server closes.
+        # Stop accepting, and give such a socket the loop iterations that it needs to reach serve().
+        asyncio.get_running_loop().remove_reader(server.sockets[0])
+        for _ in range(5):
+            await asyncio.sleep(0)
         server.close()
         for peer in node.peers:
             peer.writer.transport.abort()  # whether the client has read everything or not
