@@ -16,7 +16,7 @@ from waypost._server.api.consul import unsupported
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.rest.app import RestApi
-from waypost._server.registry import chunking
+from waypost._server.registry import scheduler
 
 FEW, MANY = 100, 6_400
 
@@ -72,7 +72,7 @@ async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
 async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(chunking, "TIME_SLICE_S", 0.0005)
+    monkeypatch.setattr(scheduler, "TIME_SLICE_S", 0.0005)
 
     found = await costs(2_500, ApiClients.long, 1)
 

@@ -111,6 +111,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "checks.of_node": lambda v: [state.output for state in v.catalog.checks.of_node(SECRET)],
     "checks.owners": lambda v: v.catalog.checks.owners(SECRET, SECRET),
     "keys.under": lambda v: v.catalog.keys.under(""),
+    "keys.chunks_under": lambda v: [p for chunk in v.catalog.keys.chunks_under("") for p in chunk],
     "lock_sessions.all": lambda v: v.catalog.lock_sessions.all(),
     "history.at_or_after": lambda v: v.catalog.history.at_or_after(v.catalog.now_ms),
     "history.containing": lambda v: v.catalog.history.containing([pack(SECRET)], 0),

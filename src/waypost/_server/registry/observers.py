@@ -10,6 +10,7 @@ from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Watches
+from waypost._server.registry.scheduler import scheduler
 from waypost.model import Revision, ServiceName
 
 BOOKMARK_NS: Final = 10_000_000_000
@@ -31,7 +32,7 @@ class Observers:
 
     def __init__(self, catalog: Catalog, now_ns: int) -> None:
         self.responses = ResponseCache(catalog)
-        self.watches = Watches(catalog)
+        self.watches = Watches(catalog, scheduler().run)
         self.key_waits = KeyWaits()
         self.check_events = CheckEvents()
         self.consumers = Consumers()

@@ -7,6 +7,7 @@ from typing import Final
 
 from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.problems import crashed
+from waypost._server.registry.scheduler import scheduler
 
 log = logging.getLogger("waypost.server")
 
@@ -33,6 +34,7 @@ class Ticker:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._ticked_s = 0.0
+        self.scheduler = scheduler()
         self.stalls = 0
         self._failure: NodeProblem | None = None
 
@@ -62,6 +64,7 @@ class Ticker:
             )
             self._on_stall(int(late_s * 1e9))
         self._ticked_s = now_s
+        self.scheduler.has_time()  # This makes the scheduler measure the recent iterations.
         try:
             self._tick()
             self._failure = None

@@ -15,6 +15,7 @@ from waypost._server.api.consul.blocking_queries import (
 )
 from waypost._server.api.consul.call import JSON, Call, Handler, read_headers
 from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, error_response
+from waypost._server.api.consul.health import cached_entries
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.routes import ROUTES, redirected
 from waypost._server.api.consul.state import ConsulState
@@ -74,7 +75,9 @@ class ConsulApi(HttpApi[Route[Handler]]):
             return None
         if reads.catalog.service(name) is None:
             return None
-        body = self.state.entries(name, is_passing=is_passing)
+        body = cached_entries(self.state, name, is_passing=is_passing)
+        if body is None:
+            return None
         headers = read_headers(reads, service_index(reads.catalog, name))
         return BufferedResponse(200, [*headers, (b"content-type", JSON)], body)
 

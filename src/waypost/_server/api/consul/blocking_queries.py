@@ -18,11 +18,14 @@ client start over.
 An empty result carries the current revision as its index. That is at least the revision of any
 deletion, so no tombstones are needed.
 
+Waking a query only queues it, and it checks its topic in a later time slice (see ``scheduler``).
+
 Source: Consul's documentation of blocking queries, and ``agent/blockingquery``.
 """
 
 import asyncio
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from starlette.types import Receive
@@ -33,9 +36,10 @@ from waypost._server.api.http_server.disconnects import ClientGone, disconnected
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
+from waypost._server.registry.scheduler import Wakeup, scheduler
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Revision, ServiceName
+from waypost.model import Record, Revision, ServiceName
 
 TIMED: Final = 1 << 50
 """The lowest time-based index. Smaller indexes are catalog revisions.
@@ -72,7 +76,7 @@ COALESCE_S: Final = 0.01
 
 The delay allows a burst of changes to be handled by a single refresh.
 """
-Digest = Callable[[CatalogReader, ServiceName], Hashable]
+Digest = Callable[[CatalogReader, ServiceName], Awaitable[Hashable]]
 
 
 class Topic(Protocol):
@@ -111,8 +115,8 @@ class Waits:
     async def hold(self, topic: Topic, since: Revision, wait_s: float, receive: Receive) -> int:
         """Wait until the topic changes or ``wait_s`` elapses, and return the response's index.
 
-        The caller must build the response before it awaits anything else, so that the data matches
-        the index.
+        The caller must read the data afterwards, so that the data is at least as recent as the
+        index.
 
         Raises:
             ClientGone: The client disconnected while waiting.
@@ -135,28 +139,35 @@ class Waits:
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
             wait_s += random() * wait_s / JITTER
-        over: asyncio.Future[bool] = loop.create_future()
+        slices, is_time_up = scheduler(), False
+        wakeup = Wakeup(slices)
 
-        def wake() -> None:
-            if not over.done() and self._is_over(topic, since):
-                over.set_result(True)
+        def wake(_: object = None) -> None:
+            wakeup.wake()
 
         def time_up() -> None:
-            if not over.done():
-                over.set_result(False)
+            nonlocal is_time_up
+            is_time_up = True
+            wake()
 
-        self._wakes.add(wake)
-        gone = asyncio.ensure_future(disconnected(receive))
-        timer = loop.call_later(wait_s, time_up)
         # There is no await between checking the topic and watching it, so no change can be missed.
         unwatch = topic.watch(wake)
+        self._wakes.add(wake)
+        gone = asyncio.ensure_future(disconnected(receive))
+        gone.add_done_callback(wake)
+        timer = loop.call_later(wait_s, time_up)
         try:
-            await asyncio.wait((over, gone), return_when=asyncio.FIRST_COMPLETED)
-            if not over.done():
-                raise ClientGone
+            while True:
+                await wakeup
+                if gone.done():
+                    raise ClientGone
+                if is_time_up or self._is_over(topic, since):
+                    return
+                wakeup = Wakeup(slices)
         finally:
             unwatch()
             timer.cancel()
+            gone.remove_done_callback(wake)
             gone.cancel()
             self._wakes.discard(wake)
 
@@ -232,9 +243,9 @@ class ServiceTopic:
         """Call ``wake`` whenever the service changes. Return a function that cancels the watch.
 
         The blocking query is registered as a watcher of the service. Draining an instance waits
-        until all watchers have been notified, which includes this query.
+        until all watchers have confirmed the change or ended, so it waits for this query's turn.
         """
-        stop = self._reads.listen(self._name, WakingReader(wake))
+        stop = wake_on_change(self._reads, self._name, wake, delays_drains=True)
         unwatch = self._services.watch_checks(self._name, wake)
 
         def end() -> None:
@@ -273,7 +284,16 @@ class Constant:
 CONSTANT: Final = Constant()
 
 
-class WakingReader:
+def wake_on_change(
+    reads: ReadView, name: ServiceName, wake: Wake, *, delays_drains: bool = False
+) -> Callable[[], None]:
+    """Call ``wake`` after each change to a service. Return a function that cancels the watch."""
+    options = WatchOptions(confirms=delays_drains)
+    watcher = reads.begin_watch(name, _WakingReader(wake), reads.revision, options)
+    return partial(reads.end_watch, watcher)
+
+
+class _WakingReader:
     """A watch reader that discards the changes and only wakes a blocking query."""
 
     __slots__ = ("_wake",)
@@ -371,9 +391,8 @@ class PrefixTopic:
             self._was_woken = True
             wake()
 
-        keys, prefix = self._reads.catalog.keys, self._prefix
-        is_there = next(keys.under(prefix), None) is not None
-        return self._reads.key_waits.on_prefix(prefix if is_there else keys.nearest(prefix), woken)
+        nearest = self._reads.catalog.keys.nearest(self._prefix)
+        return self._reads.key_waits.on_prefix(nearest, woken)
 
 
 class LockSessionsTopic:
@@ -542,6 +561,8 @@ class DigestTable(Table):
 
     async def refresh(self) -> None:
         needed = self._reads.catalog.history.revision
+        if self._seen >= needed:
+            return
         async with self._refreshing:
             if self._seen >= needed:
                 return
@@ -552,10 +573,10 @@ class DigestTable(Table):
             if self._seen < 0:
                 self._changed = began
             async for name in cooperatively({*catalog.service_names(), *self.rows}):
-                self._refresh_one(catalog, name)
+                await self._refresh_one(catalog, name)
             self._seen = began
 
-    def _refresh_one(self, catalog: CatalogReader, name: ServiceName) -> None:
+    async def _refresh_one(self, catalog: CatalogReader, name: ServiceName) -> None:
         revision = catalog.service_revision(name)
         if revision == self._revisions.get(name):
             return
@@ -563,24 +584,28 @@ class DigestTable(Table):
             del self._revisions[name], self.rows[name]
             self._changed = catalog.revision
             return
+        digest = await self._digest(catalog, name)
         self._revisions[name] = revision
-        digest = self._digest(catalog, name)
         if self.rows.get(name) != digest:
             self.rows[name] = digest
             self._changed = max(self._changed, revision)
 
 
-def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
+async def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """Return the service's display name and the sorted tags of all its instances."""
-    records = (catalog.service(name) or {}).values()
-    tags = sorted({tag for record in records for tag in record.instance.tags})
-    return listed_name(name, records), tuple(tags)
+    tags, oldest = set[str](), list[Record]()
+    async for record in cooperatively(catalog.records(name)):
+        tags.update(record.instance.tags)
+        if not oldest or record.instance.incarnation < oldest[0].instance.incarnation:
+            oldest = [record]
+    return listed_name(name, oldest), tuple(sorted(tags))
 
 
-def nodes_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
+async def nodes_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """Return a hash of the node names and hosts of the service's instances.
 
     The hosts are included because a node without a registered address uses its instance's host.
     """
-    records = catalog.records(name)
-    return hash(frozenset((node_of(record.instance), record.instance.host) for record in records))
+    instances = (record.instance for record in catalog.records(name))
+    hashes = {hash((node_of(each), each.host)) async for each in cooperatively(instances)}
+    return hash(frozenset(hashes))

@@ -5,7 +5,8 @@ either reject an index of 0 or interpret it as "nothing changed".
 """
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from itertools import chain
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -15,21 +16,24 @@ from waypost._protocol.commands import CheckCommand, Command, Sweep
 from waypost._protocol.health_checks import NodeName
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.wire import Resolve
-from waypost._server.api.consul.blocking_queries import DigestTable, Table, Topic
+from waypost._server.api.consul.blocking_queries import DigestTable, Topic
 from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView
 from waypost._server.api.consul.errors import ConsulError, NoLeader
-from waypost._server.api.consul.filters import Test, parse
+from waypost._server.api.consul.filters import Datum, Test, parse
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import (
     AsgiResponse,
     BufferedResponse,
-    ChunkedResponse,
     Header,
     Headers,
+    compacted,
+    response_of,
 )
 from waypost._server.api.http_server.requests import read_body, sender_of
+from waypost._server.api.http_server.shared import Version
+from waypost._server.registry.chunking import cooperatively, json_array
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -58,6 +62,16 @@ Clients convert the age to nanoseconds in a 64-bit integer, which a larger value
 """
 _GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
+_RENDERED_MAX: Final = 2_000
+"""The size of the largest service whose rendered entries are cached for use by other filters.
+
+Rendered entries take much memory, and freeing them cannot be done in slices.
+"""
+_RENDERED_BYTES: Final = 3_000
+"""The approximate memory overhead of a rendered entry."""
+
+Build = Callable[[], Awaitable[list[bytes]]]
+Render = Callable[[CatalogView, str], Awaitable[Iterable[Datum]]]
 _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
 
@@ -120,8 +134,7 @@ class Call:
     async def read(self, topic: Topic) -> Revision:
         """Wait until the request's consistency mode and blocking index are satisfied.
 
-        Return the index for the response. The caller must build the response before it awaits
-        anything else.
+        Return the index for the response. The caller must read the data afterwards.
         """
         query = self.query
         self.check_datacenter()
@@ -247,19 +260,92 @@ class Call:
         """Build the JSON response to a read, including the index headers."""
         return self.plain(value, headers=self.headers(index))
 
-    async def reply_cached(
-        self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[list[bytes]]]
+    async def reply_shared(
+        self,
+        index: Revision,
+        build: Build,
+        topic: Topic | None = None,
+        *,
+        may_be_missing: bool = False,
     ) -> AsgiResponse:
-        """Build the response for a catalog-wide list, using the cached encoding if possible.
+        """Respond with a list that is built once for the identical requests of one principal.
 
-        ``make`` encodes the list. Its result is cached under ``name`` until ``table`` changes.
-        Filtered requests bypass the cache.
+        The body is reused until ``topic`` changes, or until anything changes if there is no
+        topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
-        is_own = self.query.is_narrowed or "filter" in self.query
-        parts = await (make() if is_own else self.state.cached(name, table, make))
-        if self.query.is_pretty:
-            return self.reply(msgspec.Raw(b"".join(parts)), index)
-        return ChunkedResponse(parts, JSON, self.headers(index))
+        state = self.state
+        lane = state.audience, self._request.scope["path"]
+
+        def version() -> Version:
+            revision = self.reads.revision if topic is None else topic.index()
+            return Version(revision, state.servers())
+
+        parts = await self._shared((lane, self.query.selection), version, build, lane)
+        if may_be_missing and parts[0].rstrip() == b"[]":
+            return BufferedResponse.of(b"", 404, b"", self.headers(index))
+        return response_of(parts, JSON, self.headers(index))
+
+    async def reply_entries(
+        self, index: Revision, name: str, sites: list[ConsulState], render: Render, test: Test
+    ) -> AsgiResponse:
+        """Respond with the entries of a service that pass ``test``.
+
+        The body is built once for all principals with the same access to the service.
+        """
+        query = self.query
+        selection = query.selection if query.is_narrowed else query.is_set("passing")
+        seen = [site.service_key(name) for site in sites]
+
+        async def build() -> list[bytes]:
+            entries = [await self._entries(site, name, render, sites) for site in sites]
+            return await encode_array(
+                each if each and test(each) else None for each in chain(*entries)
+            )
+
+        def version() -> Version:
+            if sites == [self.state]:
+                return self.state.service_version(name)
+            return Version(0, [(site.datacenter, site.service_version(name)) for site in sites])
+
+        # Filtered queries have their own lanes, so that they cannot delay the usual query.
+        lane = name, query.is_narrowed and self.state.audience
+        parts = await self._shared((render, selection, *seen), version, build, lane)
+        return response_of(parts, JSON, self.headers(index))
+
+    async def _entries(
+        self, site: ConsulState, name: str, render: Render, sites: list[ConsulState]
+    ) -> Iterable[Datum]:
+        """Render the entries of a service at one site, once for all filters if they are few."""
+        view = site.view()
+        # Suspect instances are normally reported as passing if no healthy instance exists. That
+        # fallback is disabled for the local site if other sites also provide instances.
+        view.has_last_resort = len(sites) == 1 or not site.sites
+        if name == OWN_SERVICE or not self.query.is_narrowed:
+            return await render(view, name)
+        rows = site.reads.catalog.rows(name)
+        if len(rows) > _RENDERED_MAX:
+            return await render(view, name)
+
+        async def build() -> tuple[list[Datum], int]:
+            entries: list[Datum] = [each async for each in cooperatively(await render(view, name))]
+            return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
+
+        key = "rendered", render, site.service_key(name), view.has_last_resort
+        return await site.responses.get(key, lambda: site.service_version(name), build, key)
+
+    async def _shared(
+        self, key: Hashable, version: Callable[[], Version], build: Build, lane: Hashable
+    ) -> list[bytes]:
+        scope = self._request.scope
+
+        async def sized() -> tuple[list[bytes], int]:
+            parts = compacted(await build())
+            # Indenting cannot be done in slices, so a very large body is sent as it is.
+            if self.query.is_pretty and len(parts) == 1:
+                parts = [msgspec.json.format(parts[0], indent=4) + b"\n"]
+            return parts, sum(map(len, parts)) + len(scope["path"]) + len(scope["query_string"])
+
+        return await self.state.responses.get(key, version, sized, lane)
 
     def headers(self, index: Revision) -> Headers:
         """Return the ``X-Consul-*`` headers for a read."""
@@ -273,6 +359,26 @@ class Call:
         if self.query.is_pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
         return BufferedResponse.of(body, status, JSON, headers)
+
+
+async def encode_array(
+    values: Iterable[object], start: bytes = b"[", end: bytes = b"]"
+) -> list[bytes]:
+    """Encode values as a JSON array in time slices, skipping those that are None.
+
+    See ``json_array`` for ``start`` and ``end``.
+    """
+    return await json_array(
+        (b"" if each is None else encode_json(each) for each in values), start, end
+    )
+
+
+async def encode_object(
+    pairs: Iterable[tuple[str, object]], start: bytes = b"{", end: bytes = b"}"
+) -> list[bytes]:
+    """Encode pairs as a JSON object in time slices, skipping those whose value is None."""
+    encoded = (b"" if value is None else encode_json({key: value})[1:-1] for key, value in pairs)
+    return await json_array(encoded, start, end)
 
 
 def read_headers(

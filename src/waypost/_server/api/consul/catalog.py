@@ -5,6 +5,10 @@ last reported.
 """
 
 import re
+from collections.abc import Iterable
+from functools import partial
+from itertools import chain, starmap
+from operator import itemgetter
 from typing import Any, Final, cast
 
 import msgspec
@@ -28,23 +32,25 @@ from waypost._server.api.consul.bodies import (
     wanted,
     without_odd_weights,
 )
-from waypost._server.api.consul.call import Call, encode_json
-from waypost._server.api.consul.catalog_view import services_on
+from waypost._server.api.consul.call import Call, encode_array, encode_json, encode_object
+from waypost._server.api.consul.catalog_view import CatalogView, services_on
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
     FLAT_FIELDS,
     NODE_FIELDS,
     SERVICE_FIELDS,
-    chosen_flat,
+    Test,
+    flat_test,
     has_pairs,
     wanted_meta,
 )
-from waypost._server.api.consul.names import listed_name, service_of
+from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.chunking import cooperatively, json_array
+from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
+from waypost.model import dotted_name
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -56,91 +62,105 @@ async def datacenters(call: Call) -> BufferedResponse:
 async def services(call: Call) -> AsgiResponse:
     """List all services with their tags."""
     test = call.filter(FLAT_FIELDS)
-    meta = wanted_meta(call.query)
-    if test is None and not meta:
-        index = await call.read_digests(call.state.tags)
+    if test is not None or wanted_meta(call.query):
+        index = await call.read(call.state.checks)
+        build = partial(_matching_services, call, flat_test(call.query, test))
+        return await call.reply_shared(index, build, call.state.checks)
+    index = await call.read_digests(call.state.tags)
+    return await call.reply_shared(index, partial(_all_services, call), call.state.tags)
 
-        async def make() -> list[bytes]:
-            rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows)
-            shows = call.reads.catalog.shows
-            shown = dict(row for name, row in rows.items() if shows(name))
-            return [encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))]
 
-        return await call.reply_cached("services", call.state.tags, index, make)
-    index = await call.read(call.state.checks)
-    catalog = call.reads.catalog
+async def _all_services(call: Call) -> list[bytes]:
+    rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows.copy())
+    shows = call.reads.catalog.shows
+    listed = {rows[name][0]: rows[name][1] async for name in cooperatively(rows) if shows(name)}
+    listed[OWN_SERVICE] = ()
+    return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
+
+
+async def _matching_services(call: Call, test: Test) -> list[bytes]:
+    await call.state.tags.refresh()
+    rows = cast("dict[str, tuple[str, object]]", call.state.tags.rows)
+    view, catalog = call.view(), call.reads.catalog
     listed: dict[str, list[str]] = {}
     async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
-        if entries := chosen_flat(call.query, call.view().catalog_entries(name), test):
-            records = (catalog.service(name) or {}).values() if catalog.shows(name) else ()
-            shown = listed_name(name, records) if records else name
-            listed[shown] = sorted({tag for each in entries for tag in each["ServiceTags"]})
-    return call.reply(dict(sorted(listed.items())), index)
+        entries = cooperatively(await view.catalog_entries(name))
+        if tags := {tuple(each["ServiceTags"]) async for each in entries if test(each)}:
+            shown = rows[name][0] if name in rows and catalog.shows(name) else dotted_name(name)
+            listed[shown] = sorted(set[str]().union(*tags))
+    return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
 
 
-async def service(call: Call) -> BufferedResponse:
+async def service(call: Call) -> AsgiResponse:
     """List the instances of a service, each merged with its node into one flat object."""
     if not call.rest:
         raise ConsulError(400, "Missing service name")
-    name = service_of(call.rest)
-    test = call.filter(FLAT_FIELDS)
-    index, name, sites = await call.read_service(name)
-    entries = [each for site in sites for each in site.view().catalog_entries(name)]
-    return call.reply(chosen_flat(call.query, entries, test), index)
+    test = flat_test(call.query, call.filter(FLAT_FIELDS))
+    index, name, sites = await call.read_service(service_of(call.rest))
+    return await call.reply_entries(index, name, sites, CatalogView.catalog_entries, test)
 
 
 async def nodes(call: Call) -> AsgiResponse:
     test = call.filter(NODE_FIELDS)
     index = await call.read_digests(call.state.nodes)
 
-    async def make() -> list[bytes]:
+    async def build() -> list[bytes]:
         view, meta = call.view().nodes, wanted_meta(call.query)
-        found: list[bytes] = []
-        async for name, otherwise in cooperatively(await view.all()):
-            shown = view.shown(name, otherwise)
-            if has_pairs(shown["Meta"], meta) and (test is None or test(shown)):
-                found.append(encode_json(shown))
-        return await json_array(found)
+        return await encode_array(
+            each if has_pairs(each["Meta"], meta) and (test is None or test(each)) else None
+            for each in starmap(view.shown, await view.all())
+        )
 
-    return await call.reply_cached("nodes", call.state.nodes, index, make)
+    return await call.reply_shared(index, build, call.state.nodes)
 
 
-async def node(call: Call) -> BufferedResponse:
+async def node(call: Call) -> AsgiResponse:
     """Return a node and its services keyed by id, or null if the node is unknown."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
-    found = await _on_node(call)
-    if found is None:
-        return call.reply(None, index)
-    shown = {each["ID"]: each for each in found[1] if test is None or test(each)}
-    return call.reply({"Node": found[0], "Services": shown}, index)
+
+    async def build() -> list[bytes]:
+        shown, services = await _on_node(call, test)
+        if shown is None:
+            return [b"null"]
+        start = b'{"Node":%b,"Services":{' % encode_json(shown)
+        by_id = {key: each async for key, each in cooperatively(services)}
+        return await encode_object(by_id.items(), start, b"}}")
+
+    return await call.reply_shared(index, build, call.state.checks)
 
 
-async def node_services(call: Call) -> BufferedResponse:
+async def node_services(call: Call) -> AsgiResponse:
     """Return a node and a list of its services."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
-    found = await _on_node(call)
-    if found is None:
-        return call.reply({"Node": None, "Services": []}, index)
-    shown = [each for each in found[1] if test is None or test(each)]
-    return call.reply({"Node": found[0], "Services": shown}, index)
+
+    async def build() -> list[bytes]:
+        shown, services = await _on_node(call, test)
+        start = b'{"Node":%b,"Services":[' % encode_json(shown)
+        return await encode_array((each for _, each in services), start, b"]}")
+
+    return await call.reply_shared(index, build, call.state.checks)
 
 
-async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | None:
-    """Return the requested node and its services sorted by id, or None if it is unknown."""
+async def _on_node(
+    call: Call, test: Test | None
+) -> tuple[dict[str, Any] | None, Iterable[tuple[str, msgspec.Raw]]]:
+    """Return the requested node, or None if it is unknown, and its matching services by id."""
     name, view = call.rest, call.view()
     if not name:
         raise ConsulError(400, "Missing node name")
     records = await call.state.on_node(name)
     if not records and not call.state.has_node(name):
-        return None
-    found = [view.service(record) for record in records]
-    if name in view.nodes.servers:
-        entries = view.health_entries(OWN_SERVICE)
-        found += [each["Service"] for each in entries if each["Node"]["Node"] == name]
+        return None, ()
+    own = [each["Service"] for each in view.server_entries() if each["Node"]["Node"] == name]
+    found = [
+        (each["ID"], msgspec.Raw(encode_json(each)))
+        async for each in cooperatively(chain(map(view.service, records), own))
+        if test is None or test(each)
+    ]
     node = view.nodes.shown(name, records[0].instance.host if records else "")
-    return node, sorted(found, key=lambda each: each["ID"])
+    return node, await sorted_cooperatively(found, itemgetter(0))
 
 
 class RegisterForm(msgspec.Struct):

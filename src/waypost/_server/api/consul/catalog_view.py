@@ -33,11 +33,19 @@ from waypost._server.api.consul.names import (
     shown_name,
     without_extras,
 )
+from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.transactions import IMPLIED_REVISION
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
-from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, resolvable
+from waypost.model import (
+    Instance,
+    Record,
+    Revision,
+    ServiceName,
+    is_pickable,
+    resolvable,
+)
 
 SERF: Final = "serfHealth"
 _KNOWN_MAX: Final = 4_096
@@ -115,11 +123,12 @@ class NodesView:
             found.setdefault(node_of(record.instance), record.instance.host)
         return await sorted_cooperatively(found.items())
 
-    def has_meta(self, name: str, wanted: Mapping[str, str]) -> bool:
-        """Return True if the node's metadata contains all the given pairs."""
-        entry = self._catalog.nodes.entries.get(name)
-        meta = {} if entry is None else entry.meta
-        return all(meta.get(key) == value for key, value in wanted.items())
+
+def has_meta(catalog: CatalogReader, name: NodeName, wanted: Mapping[str, str]) -> bool:
+    """Return True if a node's metadata contains all the given pairs."""
+    entry = catalog.nodes.entries.get(name)
+    meta = {} if entry is None else entry.meta
+    return all(meta.get(key) == value for key, value in wanted.items())
 
 
 def services_on(catalog: CatalogReader, node: NodeName, service_id: str) -> list[Record]:
@@ -157,7 +166,7 @@ class CatalogView:
     a new view for each request.
     """
 
-    __slots__ = ("_catalog", "_servers", "_usable", "has_last_resort", "nodes")
+    __slots__ = ("_catalog", "_has_pickable", "_servers", "has_last_resort", "nodes")
 
     def __init__(
         self, catalog: CatalogReader, servers: list[tuple[str, str]], datacenter: str
@@ -165,57 +174,74 @@ class CatalogView:
         self._catalog = catalog
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
-        self._usable: dict[ServiceName, set[InstanceId]] = {}
+        self._has_pickable: dict[ServiceName, bool] = {}
         self.has_last_resort = True
         """Whether to report suspect instances as passing if their service has no healthy instance.
         """
 
     # Selecting instances
 
-    def records(self, service: str) -> list[Record]:
-        """Return the instances of a service, sorted by node and service id."""
-        if service == OWN_SERVICE and not self._catalog.shows(service):
+    async def records(self, service: str) -> Iterable[Record]:
+        """Return the current instances of a service, sorted by node and service id."""
+        if not self._catalog.shows(service) and service == OWN_SERVICE:
             return []
-        found = self._catalog.service(service) or {}
-        return sorted(
-            found.values(), key=lambda each: (node_of(each.instance), service_id_of(each.instance))
-        )
+        # Sort the encoded rows, because freeing many decoded records at once blocks the event loop.
+        places: list[tuple[str, str, Row]] = []
+        has_pickable = False
+        async for row in cooperatively(self._catalog.rows(service)):
+            record = unpack(row)
+            has_pickable = has_pickable or is_pickable(record)
+            places.append((node_of(record.instance), service_id_of(record.instance), row))
+        self._has_pickable[service] = has_pickable
+        return (unpack(row) for *_, row in await sorted_cooperatively(places))
 
-    def _is_usable(self, instance: Instance) -> bool:
-        """Return True if the instance would be returned when a client resolves its service."""
-        service = instance.service
-        usable = self._usable.get(service)
-        if usable is None:
-            found = resolvable((self._catalog.service(service) or {}).values())
-            usable = self._usable[service] = {record.instance.id for record in found}
-        return instance.id in usable
+    def _is_last_resort(self, record: Record) -> bool:
+        """Return True if a doubted instance is returned when a client resolves its service."""
+        service = record.instance.service
+        if not self.has_last_resort or not resolvable([record]):
+            return False
+        if service not in self._has_pickable:
+            self._has_pickable[service] = any(map(is_pickable, self._catalog.records(service)))
+        return not self._has_pickable[service]
 
     # Services
 
-    def health_entries(self, service: str) -> list[dict[str, Any]]:
+    async def health_entries(self, service: str) -> Iterable[dict[str, Any]]:
         """Render a service for ``health/service``, with the node and checks of each instance."""
         if service == OWN_SERVICE:
-            return [self._server_entry(name, address) for name, address in self._servers]
-        return [
+            return self.server_entries()
+        return (
             {
                 "Node": self.nodes.of(record.instance),
                 "Service": self.service(record),
                 "Checks": self.checks(record),
             }
-            for record in self.records(service)
-        ]
+            for record in await self.records(service)
+        )
 
-    def catalog_entries(self, service: str) -> list[dict[str, Any]]:
+    def server_entries(self) -> list[dict[str, Any]]:
+        """Render the registry servers for ``health/service``."""
+        return [self._server_entry(name, address) for name, address in self._servers]
+
+    async def catalog_entries(self, service: str) -> Iterable[dict[str, Any]]:
         """Render a service for ``catalog/service``, with one flat object per instance."""
         if service == OWN_SERVICE:
             return [
                 flat(self.nodes.shown(name), self._server(address))
                 for name, address in self._servers
             ]
-        return [
+        return (
             flat(self.nodes.of(record.instance), self.service(record))
-            for record in self.records(service)
-        ]
+            for record in await self.records(service)
+        )
+
+    async def service_checks(self, service: str) -> Iterable[dict[str, Any]]:
+        """Render the checks of a service's instances.
+
+        An instance without checks produces an empty dict, so that the caller can pause.
+        """
+        records = await self.records(service)
+        return (each for record in records for each in self.own_checks(record) or [{}])
 
     def service(self, record: Record) -> dict[str, Any]:
         """Render an instance in the format of the catalog endpoints."""
@@ -330,7 +356,7 @@ class CatalogView:
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"
         is_doubted = record.suspect or instance.weight == 0
-        if is_doubted and not (self.has_last_resort and self._is_usable(instance)):
+        if is_doubted and not self._is_last_resort(record):
             status = "critical"
             why = record.why or (
                 "The instance's weight is 0."
@@ -460,8 +486,6 @@ def _weights(weight: float | None, extras: Extras) -> dict[str, int]:
     return {"Passing": passing, "Warning": extras.warning}
 
 
-def only_passing(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the ``health/service`` entries whose checks are all passing."""
-    return [
-        each for each in entries if all(check["Status"] == "passing" for check in each["Checks"])
-    ]
+def is_passing(entry: Mapping[str, Any]) -> bool:
+    """Return True if all checks of a ``health/service`` entry are passing."""
+    return all(check["Status"] == "passing" for check in entry["Checks"])

@@ -13,9 +13,9 @@ import msgspec
 
 from waypost._protocol.commands import FireEvent
 from waypost._server.api.consul.blocking_queries import EventsTopic
-from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.catalog.tables.events import UserEvent
 
 
@@ -60,12 +60,12 @@ async def fire(call: Call) -> BufferedResponse:
     return call.plain(shown)
 
 
-async def listing(call: Call) -> BufferedResponse:
+async def listing(call: Call) -> AsgiResponse:
     """List the recent events, optionally filtered by the ``name`` parameter."""
     name = call.query.one("name")
     index = await call.read(EventsTopic(call.reads, name))
-    events = call.reads.catalog.events.latest
-    return call.reply([_view(each) for each in events if name in ("", each.name)], index)
+    events = [each for each in call.reads.catalog.events.latest if name in ("", each.name)]
+    return await call.reply_shared(index, lambda: encode_array(map(_view, events)))
 
 
 def _view(event: UserEvent) -> EventView:

@@ -38,6 +38,11 @@ TERMS_MAX: Final = 256
 
 The filter is evaluated for every listed object, so the limit bounds the cost of a request.
 """
+PATTERNS_MAX: Final = 8
+"""The maximum number of ``matches`` terms in a filter expression.
+
+Compiling one pattern can take several milliseconds, and cannot be interrupted.
+"""
 
 _TOKEN: Final = re.compile(
     r"""\s*(?:
@@ -178,7 +183,7 @@ class _Parser:
         self._tokens = tokens
         self._fields = fields
         self._position = 0
-        self._terms = 0
+        self._terms = self._patterns = 0
 
     def either(self, depth: int) -> Test:
         """Parse one or more terms joined by ``or``."""
@@ -227,7 +232,7 @@ class _Parser:
             if self._take_word("contains"):
                 return _negated(_has(path, _value(self._next())))
             if self._take_word("matches"):
-                return _negated(_matches(path, _value(self._next())))
+                return _negated(_matches(path, self._pattern()))
             raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
         path = self._selector(first)
         if self._take_mark("=="):
@@ -237,13 +242,21 @@ class _Parser:
         if self._take_word("contains"):
             return _has(path, _value(self._next()))
         if self._take_word("matches"):
-            return _matches(path, _value(self._next()))
+            return _matches(path, self._pattern())
         if self._take_word("is"):
             is_negated = self._take_word("not")
             if not self._take_word("empty"):
                 raise _filter_error("Expected 'empty' or 'not empty' after 'is'.")
             return _negated(_empty(path)) if is_negated else _empty(path)
         raise _filter_error(f"Expected an operator after {first.text[:40]!r}.")
+
+    def _pattern(self) -> str:
+        self._patterns += 1
+        if self._patterns > PATTERNS_MAX:
+            raise _filter_error(
+                f"The filter has more than {PATTERNS_MAX} 'matches' terms. Combine them with '|'."
+            )
+        return _value(self._next())
 
     def _selector(self, token: _Token) -> tuple[str, ...]:
         if token.kind != "word" or not _SELECTOR.fullmatch(token.text):
@@ -364,7 +377,7 @@ def _matches(path: tuple[str, ...], pattern: str) -> Test:
         ) from None
     options = re2.Options()
     options.log_errors = False
-    options.max_mem = 1 << 20
+    options.max_mem = 1 << 18  # This also limits the time that compiling takes.
     try:
         search = re2.compile(pattern, options).search
     except re2.error as error:
@@ -378,39 +391,36 @@ def _filter_error(why: str) -> ConsulError:
     return ConsulError(400, f"Failed to create boolean expression evaluator: {why}")
 
 
-def chosen_entries(
-    query: ConsulQuery, entries: list[dict[str, Any]], test: Test | None
-) -> list[dict[str, Any]]:
-    """Return the ``health/service`` entries that match the tags, node metadata and filter."""
-    return _chosen(query, entries, test, lambda e: (e["Service"]["Tags"], e["Node"]["Meta"]))
+def entry_test(query: ConsulQuery, test: Test | None) -> Test:
+    """Return a test of a ``health/service`` entry for the tags, node metadata and filter."""
+    return _narrowed(query, test, lambda e: (e["Service"]["Tags"], e["Node"]["Meta"]))
 
 
-def chosen_flat(
-    query: ConsulQuery, entries: list[dict[str, Any]], test: Test | None
-) -> list[dict[str, Any]]:
-    """Return the ``catalog/service`` entries that match the tags, node metadata and filter."""
-    return _chosen(query, entries, test, lambda e: (e["ServiceTags"], e["NodeMeta"]))
+def flat_test(query: ConsulQuery, test: Test | None) -> Test:
+    """Return a test of a ``catalog/service`` entry for the tags, node metadata and filter."""
+    return _narrowed(query, test, lambda e: (e["ServiceTags"], e["NodeMeta"]))
 
 
-def _chosen(
+def _narrowed(
     query: ConsulQuery,
-    entries: list[dict[str, Any]],
     test: Test | None,
-    tags_and_meta: Callable[[dict[str, Any]], tuple[Iterable[str], Mapping[str, str]]],
-) -> list[dict[str, Any]]:
+    tags_and_meta: Callable[[Datum], tuple[Iterable[str], Mapping[str, str]]],
+) -> Test:
     # Waypost does not support cluster peering, so a query for a peer cluster returns no instances.
     if query.one("peer"):
-        return []
+        return lambda _: False
     tags = {tag.lower() for tag in query.all("tag") if tag}
     meta = wanted_meta(query)
-    if tags or meta:
-        candidates = [(each, *tags_and_meta(each)) for each in entries]
-        entries = [
-            each
-            for each, its_tags, its_meta in candidates
-            if tags <= {tag.lower() for tag in its_tags} and has_pairs(its_meta, meta)
-        ]
-    return entries if test is None else [each for each in entries if test(each)]
+
+    def matches(entry: Datum) -> bool:
+        its_tags, its_meta = tags_and_meta(entry)
+        return (
+            (not tags or tags <= {tag.lower() for tag in its_tags})
+            and has_pairs(its_meta, meta)
+            and (test is None or test(entry))
+        )
+
+    return matches
 
 
 def wanted_meta(query: ConsulQuery) -> dict[str, str]:
@@ -424,6 +434,6 @@ def has_pairs(meta: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     return all(meta.get(key) == value for key, value in wanted.items())
 
 
-def by_check(check: dict[str, Any]) -> tuple[str, str]:
+def by_check(check: Datum) -> tuple[str, str]:
     """Return the sort key of a rendered check."""
     return check["Node"], check["CheckID"]

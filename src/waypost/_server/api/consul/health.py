@@ -1,64 +1,73 @@
 """Handlers for ``/v1/health``, which lists service health and individual checks."""
 
+from collections.abc import Iterable
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
-from waypost._server.api.consul.call import JSON, Call, encode_json
-from waypost._server.api.consul.catalog_view import CatalogView, check, only_passing
+from waypost._server.api.consul.call import Call, encode_json
+from waypost._server.api.consul.catalog_view import CatalogView, check, has_meta, is_passing
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
     CHECK_FIELDS,
     ENTRY_FIELDS,
+    Datum,
     Test,
     by_check,
-    chosen_entries,
+    entry_test,
     wanted_meta,
 )
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
+from waypost._server.api.http_server.app import AsgiResponse
 from waypost._server.registry.chunking import cooperatively, json_array, sorted_cooperatively
 
 _STATES: Final = ("any", "passing", "warning", "critical")
+_Encoded = tuple[str, str, bytes]
+"""The node, the id and the JSON of a check."""
 
 
-async def service(call: Call) -> BufferedResponse:
+async def service(call: Call) -> AsgiResponse:
     """List the instances of a service, each with its node and its checks."""
     name = _name(call)
-    test = call.filter(ENTRY_FIELDS)
-    is_passing = call.query.is_set("passing")
+    test = entry_test(call.query, call.filter(ENTRY_FIELDS))
+    chosen = (
+        (lambda each: test(each) and is_passing(each)) if call.query.is_set("passing") else test
+    )
     index, name, sites = await call.read_service(name)
-    if test is None and not call.query.is_narrowed and len(sites) == 1:
-        body = sites[0].entries(name, is_passing=is_passing)
-        return BufferedResponse.of(body, 200, JSON, call.headers(index))
-    entries = [each for view in _views(sites) for each in view.health_entries(name)]
-    entries = chosen_entries(call.query, entries, test)
-    if is_passing:
-        entries = only_passing(entries)
-    return call.reply(entries, index)
+    return await call.reply_entries(index, name, sites, CatalogView.health_entries, chosen)
 
 
-async def node(call: Call) -> BufferedResponse:
+def cached_entries(state: ConsulState, name: str, *, is_passing: bool) -> bytes | None:
+    """Return the unfiltered body that ``service`` has built, if it is current and not large."""
+    key = CatalogView.health_entries, is_passing, state.service_key(name)
+    parts: list[bytes] | None = state.responses.find(key, *state.service_version(name))
+    return parts[0] if parts is not None and len(parts) == 1 else None
+
+
+async def node(call: Call) -> AsgiResponse:
     """List the checks of a node and of the services on it."""
-    test = call.filter(CHECK_FIELDS)
+    test = _check_test(call)
     index = await call.read(call.state.checks)
-    view = call.view()
-    name = call.rest
-    records = await call.state.on_node(name)
-    if not records and not call.state.has_node(name):
-        return call.reply([], index)
-    own = [each for record in records for each in view.own_checks(record)]
-    found = [*view.node_checks(name), *sorted(own, key=by_check)]
-    return call.reply(_chosen(call, found, test), index)
+
+    async def build() -> list[bytes]:
+        view, name = call.view(), call.rest
+        records = await call.state.on_node(name)
+        if not records and not call.state.has_node(name):
+            return [b"[]"]
+        own: list[_Encoded] = []
+        async for record in cooperatively(records):
+            own += _encoded(view.own_checks(record), test)
+        return await _array(_encoded(view.node_checks(name), test), own)
+
+    return await call.reply_shared(index, build, call.state.checks)
 
 
-async def checks(call: Call) -> BufferedResponse:
+async def checks(call: Call) -> AsgiResponse:
     """List the checks of a service's instances."""
     name = _name(call)
-    test = call.filter(CHECK_FIELDS)
+    test = _check_test(call)
     index, name, sites = await call.read_service(name)
-    found = [each for view in _views(sites) for each in _checks_of(view, name)]
-    return call.reply(_chosen(call, found, test), index)
+    return await call.reply_entries(index, name, sites, CatalogView.service_checks, test)
 
 
 async def state(call: Call) -> AsgiResponse:
@@ -66,19 +75,20 @@ async def state(call: Call) -> AsgiResponse:
     wanted = call.rest
     if not wanted:
         raise ConsulError(400, "Missing check state")
-    test = call.filter(CHECK_FIELDS)
+    test = _check_test(call)
     index = await call.read(call.state.checks)
     if wanted not in _STATES:  # An unknown status matches no check.
         return call.reply([], index)
 
-    def encoded(checks: list[dict[str, Any]]) -> list[tuple[str, str, bytes]]:
-        checks = [each for each in checks if wanted in ("any", each["Status"])]
-        return [(*by_check(each), encode_json(each)) for each in _chosen(call, checks, test)]
+    def encoded(checks: Iterable[Datum]) -> list[_Encoded]:
+        return _encoded(
+            (each for each in checks if each and wanted in ("any", each["Status"])), test
+        )
 
-    async def make() -> list[bytes]:
+    async def build() -> list[bytes]:
         view, catalog = call.view(), call.reads.catalog
-        of_nodes: list[tuple[str, str, bytes]] = []
-        others: list[tuple[str, str, bytes]] = []
+        of_nodes: list[_Encoded] = []
+        others: list[_Encoded] = []
         if wanted in ("critical", "warning"):
             async for name, states in cooperatively(list(catalog.checks.nodes.items())):
                 others += encoded([check(each, name) for each in states if each.status == wanted])
@@ -89,36 +99,29 @@ async def state(call: Call) -> AsgiResponse:
             async for name, _ in cooperatively(await view.nodes.all()):
                 of_nodes += encoded(view.node_checks(name))
             async for name in cooperatively(catalog.service_names()):
-                others += encoded(_checks_of(view, name))
-        return await json_array(
-            json for *_, json in chain(of_nodes, await sorted_cooperatively(others))
-        )
+                async for each in cooperatively(await view.service_checks(name)):
+                    others += encoded([each])
+        return await _array(of_nodes, others)
 
-    return await call.reply_cached(f"state {wanted}", call.state.checks, index, make)
-
-
-def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list[dict[str, Any]]:
-    """Return the checks that match the ``node-meta`` parameters and the filter."""
-    if meta := wanted_meta(call.query):
-        nodes = call.view().nodes
-        checks = [each for each in checks if nodes.has_meta(each["Node"], meta)]
-    return checks if test is None else [each for each in checks if test(each)]
+    return await call.reply_shared(index, build, call.state.checks)
 
 
-def _views(sites: list[ConsulState]) -> list[CatalogView]:
-    """Return a catalog view for each site that provides instances of a service.
-
-    Suspect instances are normally reported as passing if no healthy instance exists. That fallback
-    is disabled for the local site if other sites also provide instances.
-    """
-    views = [site.view() for site in sites]
-    for site, view in zip(sites, views, strict=True):
-        view.has_last_resort = len(sites) == 1 or not site.sites
-    return views
+def _check_test(call: Call) -> Test:
+    """Return a test of a check for the ``node-meta`` parameters and the filter."""
+    test, meta = call.filter(CHECK_FIELDS), wanted_meta(call.query)
+    reads = call.reads
+    return lambda check: (
+        (not meta or has_meta(reads.catalog, check["Node"], meta)) and (test is None or test(check))
+    )
 
 
-def _checks_of(view: CatalogView, name: str) -> list[dict[str, Any]]:
-    return [each for record in view.records(name) for each in view.own_checks(record)]
+def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:
+    return [(*by_check(each), encode_json(each)) for each in checks if test(each)]
+
+
+async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:
+    """Build an array of the checks in ``first``, followed by ``others`` in sorted order."""
+    return await json_array(json for *_, json in chain(first, await sorted_cooperatively(others)))
 
 
 def _name(call: Call) -> str:

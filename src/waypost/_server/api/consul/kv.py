@@ -4,6 +4,8 @@ Source: Consul's documentation of the KV store, and ``agent/kvs_endpoint`` in Co
 """
 
 import re
+from collections.abc import Iterator
+from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
@@ -12,11 +14,12 @@ import msgspec
 from waypost._limits import VALUE_BYTES_MAX
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
-from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.catalog.tables.keys import Pair
+from waypost._server.registry.chunking import CHUNK_BYTES, cooperatively
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
 
@@ -49,18 +52,15 @@ def pair_view(pair: Pair) -> PairView:
     )
 
 
-async def get(call: Call) -> BufferedResponse:
+async def get(call: Call) -> AsgiResponse:
     """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
     query, prefix = call.query, call.rest
     call.registry.note_read(prefix)
-    if "keys" in query:
+    if "keys" in query or "recurse" in query:
         index = await call.read(PrefixTopic(call.reads, prefix))
-        names = _names(call, prefix, query.one("separator") or query.one("seperator"))
-        return call.reply(names, index) if names or not prefix else _missing(call, index)
-    if "recurse" in query:
-        index = await call.read(PrefixTopic(call.reads, prefix))
-        pairs = [pair_view(pair) for pair in call.reads.catalog.keys.under(prefix)]
-        return call.reply(pairs, index) if pairs else _missing(call, index)
+        build = partial(_names if "keys" in query else _pairs, call)
+        may_be_missing = bool(prefix) or "keys" not in query
+        return await call.reply_shared(index, build, may_be_missing=may_be_missing)
     key = _key_of(call)
     index = await call.read(KeyTopic(call.reads, key))
     pair = call.reads.catalog.keys.find(key)
@@ -69,6 +69,8 @@ async def get(call: Call) -> BufferedResponse:
     if "raw" in query:
         safe = [(b"x-content-type-options", b"nosniff"), (b"content-security-policy", b"sandbox")]
         return BufferedResponse.of(pair.value, 200, b"text/plain", [*call.headers(index), *safe])
+    if len(pair.value) > CHUNK_BYTES:  # Encode a large value once for all queries that it wakes.
+        return await call.reply_shared(index, partial(_pair, call), may_be_missing=True)
     return call.reply([pair_view(pair)], index)
 
 
@@ -121,16 +123,34 @@ def _missing(call: Call, index: Revision) -> BufferedResponse:
     return BufferedResponse.of(b"", 404, b"", call.headers(index))
 
 
-def _names(call: Call, prefix: str, separator: str) -> list[str]:
+async def _pair(call: Call) -> list[bytes]:
+    pair = call.reads.catalog.keys.find(call.rest)
+    return await encode_array([pair and pair_view(pair)])
+
+
+async def _pairs(call: Call) -> list[bytes]:
+    return await encode_array(pair and pair_view(pair) for pair in _under(call))
+
+
+async def _names(call: Call) -> list[bytes]:
     """List the keys under a prefix, truncating each key at the first separator after the prefix."""
-    pairs = call.reads.catalog.keys.under(prefix)
-    if not separator:
-        return [pair.key for pair in pairs]
+    separator = call.query.one("separator") or call.query.one("seperator")
     names: dict[str, None] = {}
-    for pair in pairs:
-        end = pair.key.find(separator, len(prefix))
-        names[pair.key if end < 0 else pair.key[: end + len(separator)]] = None
-    return list(names)
+    async for pair in cooperatively(_under(call)):
+        if pair is not None:
+            end = pair.key.find(separator, len(call.rest)) if separator else -1
+            names[pair.key if end < 0 else pair.key[: end + len(separator)]] = None
+    return await encode_array(names)
+
+
+def _under(call: Call) -> Iterator[Pair | None]:
+    """Yield the visible pairs under the requested prefix.
+
+    None is yielded at intervals, so that the caller can pause in a long run of hidden keys.
+    """
+    for chunk in call.reads.catalog.keys.chunks_under(call.rest):
+        yield from chunk
+        yield None
 
 
 def _check_conflict(query: ConsulQuery, *names: str) -> None:

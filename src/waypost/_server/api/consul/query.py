@@ -24,7 +24,8 @@ INDEX_MAX: Final = 2**63 - 1
 _INDEX: Final = re.compile(r"[0-9]{1,20}")
 TRUE: Final = frozenset(("1", "t", "T", "TRUE", "true", "True"))
 FALSE: Final = frozenset(("0", "f", "F", "FALSE", "false", "False"))
-_NARROWING: Final = frozenset(("tag", "node-meta", "peer", "pretty"))
+_NARROWING: Final = frozenset(("tag", "node-meta", "peer", "pretty", "filter"))
+_SELECTING: Final = _NARROWING | {"passing", "keys", "recurse", "separator", "seperator", "name"}
 _ENTERPRISE: Final = (
     ("ns", "X-Consul-Namespace", "Namespaces are a Consul Enterprise feature"),
     ("partition", "X-Consul-Partition", "Partitions are a Consul Enterprise feature"),
@@ -79,8 +80,13 @@ class ConsulQuery:
 
     @property
     def is_narrowed(self) -> bool:
-        """True if a parameter other than ``filter`` affects the response's content or format."""
+        """True if the request has a filter of any kind, or asks for indented JSON."""
         return not self._values.keys().isdisjoint(_NARROWING)
+
+    @property
+    def selection(self) -> str:
+        """The parameters that affect the body of a list, for use in a cache key."""
+        return repr(sorted(pair for pair in self._values.items() if pair[0] in _SELECTING))
 
     @property
     def datacenter(self) -> str:

@@ -3,6 +3,7 @@
 Source: Consul's documentation of sessions, and ``agent/consul/session_endpoint`` in Consul 1.16.
 """
 
+from operator import attrgetter
 from typing import Final, Literal
 
 import msgspec
@@ -12,12 +13,13 @@ from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._server.api.consul.agent import Agent
 from waypost._server.api.consul.blocking_queries import LockSessionsTopic
 from waypost._server.api.consul.bodies import decode, read_ns
-from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.catalog_view import SERF
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.registry.chunking import sorted_cooperatively
 from waypost.errors import Invalid, UnknownLockSession
 
 _LOCK_DELAY_NS: Final = 15 * 10**9
@@ -144,23 +146,24 @@ async def info(call: Call) -> BufferedResponse:
     return call.reply([] if lock_session is None else [session_view(lock_session)], index)
 
 
-async def of_node(call: Call) -> BufferedResponse:
-    node = call.rest
-    if not node:
+async def of_node(call: Call) -> AsgiResponse:
+    if not call.rest:
         raise ConsulError(400, "Missing node name")
-    index = await call.read(LockSessionsTopic(call.reads))
-    return call.reply(_all(call, node), index)
+    return await listing(call, call.rest)
 
 
-async def listing(call: Call) -> BufferedResponse:
-    index = await call.read(LockSessionsTopic(call.reads))
-    return call.reply(_all(call), index)
+async def listing(call: Call, node: str | None = None) -> AsgiResponse:
+    """List the lock sessions by id, optionally only those of one node."""
+    topic = LockSessionsTopic(call.reads)
+    index = await call.read(topic)
 
+    async def build() -> list[bytes]:
+        lock_sessions = call.reads.catalog.lock_sessions.all()
+        chosen = [each for each in lock_sessions if node is None or each.node == node]
+        by_id = await sorted_cooperatively(chosen, attrgetter("id"))
+        return await encode_array(map(session_view, by_id))
 
-def _all(call: Call, node: str | None = None) -> list[SessionView]:
-    lock_sessions = call.reads.catalog.lock_sessions.all()
-    chosen = [each for each in lock_sessions if node is None or each.node == node]
-    return [session_view(each) for each in sorted(chosen, key=lambda each: each.id)]
+    return await call.reply_shared(index, build, topic)
 
 
 def _id_of(call: Call) -> str:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from waypost._server.api.consul.blocking_queries import TIMED, Topic, Wake, WakingReader
+from waypost._server.api.consul.blocking_queries import TIMED, Topic, Wake, wake_on_change
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
@@ -77,7 +77,7 @@ class SpillTopic:
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         stop_here = self._here.watch(wake)
-        stop = self._reads.across_sites().listen(self._name, WakingReader(wake))
+        stop = wake_on_change(self._reads.across_sites(), self._name, wake)
 
         def end() -> None:
             stop_here()

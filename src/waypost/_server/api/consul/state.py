@@ -1,12 +1,7 @@
 """Caches, indexes and blocking-query topics that the Consul handlers share."""
 
-import asyncio
 import copy
-from collections import defaultdict
-from collections.abc import Awaitable, Callable
-from typing import Final
-
-import msgspec
+from collections.abc import Hashable
 
 from waypost._protocol.health_checks import NodeName
 from waypost._server.api.consul.blocking_queries import (
@@ -20,20 +15,14 @@ from waypost._server.api.consul.blocking_queries import (
     service_index,
     tags_digest,
 )
-from waypost._server.api.consul.catalog_view import CatalogView, only_passing, services_on
+from waypost._server.api.consul.catalog_view import CatalogView, services_on
 from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
-from waypost._server.api.http_server.cache import Cache
+from waypost._server.api.http_server.shared import SharedResponses, Version
+from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
-
-_SPARE: Final = 64
-"""The capacity of the list cache, and the minimum capacity of the service cache.
-
-The service cache grows with the number of services. The minimum keeps that cache useful in a small
-catalog and costs little memory.
-"""
 
 
 class ConsulState:
@@ -46,8 +35,9 @@ class ConsulState:
         """The address of this node's native listener."""
         self.waits = Waits(reads)
         self._services = ServiceTopics(reads)
-        self._entries = Cache[bytes](lambda: 2 * len(reads.catalog.services) + _SPARE)
-        self._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
+        self.responses = SharedResponses()
+        self.audience = object()
+        """The part of a cache key that stands for the permissions of this state's principal."""
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
         """The topic for the list of services and their tags."""
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
@@ -63,7 +53,6 @@ class ConsulState:
 
         Look them up with ``find(True)``.
         """
-        self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
         self.sites: dict[str, ConsulState] = {
@@ -76,15 +65,15 @@ class ConsulState:
     def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that only exposes the data visible through ``reads``.
 
-        The copy shares the topics and the service cache with the original. The list cache is not
-        shared, because the contents of a list depend on the principal's permissions.
+        The copy shares the topics and the response cache with the original, but has its own
+        ``audience``.
         """
         seen = copy.copy(self)
         seen.reads = reads
         seen.sites = {
             name: site.filtered_for(reads.at_site(name)) for name, site in self.sites.items()
         }
-        seen._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
+        seen.audience = object()
         return seen
 
     def servers(self) -> list[tuple[str, str]]:
@@ -106,51 +95,41 @@ class ConsulState:
             return found
         nameless = await self._hosts.find(name)
         catalog = self.reads.catalog
-        nameless = [each for each in nameless if catalog.shows(each.instance.service)]
+        nameless = [
+            each async for each in cooperatively(nameless) if catalog.shows(each.instance.service)
+        ]
         if service_id:
             return [each for each in nameless if each.instance.id == service_id]
-        keys = catalog.nodes.on(name)
-        return [(catalog.service(service) or {})[each] for service, each in keys] + nameless
+        return [*await self.named_on(name), *nameless]
+
+    async def named_on(self, name: NodeName) -> list[Record]:
+        """Return the instances that name a node, sorted by service and id."""
+        catalog = self.reads.catalog
+        keys = await sorted_cooperatively(list(catalog.nodes.each_on(name)))
+        records = ((catalog.service(service) or {}).get(each) for service, each in keys)
+        return [record async for record in cooperatively(records) if record is not None]
 
     def has_node(self, name: NodeName) -> bool:
         """Return True if the node is explicitly registered or is a registry server."""
         return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
 
-    async def cached(
-        self, name: str, table: Table, make: Callable[[], Awaitable[list[bytes]]]
-    ) -> list[bytes]:
-        """Return the result of ``make``, cached under ``name`` until the table changes."""
-        needed = table.index()
-        # Concurrent requests wait here and then reuse the first request's result.
-        async with self._making[name]:
-            servers = self.servers()
-            cached = self._lists.get(name, servers)
-            if cached is None or cached[0] < needed:
-                cached = self._lists.put(name, servers, (table.index(), await make()))
-            return cached[1]
+    def service_key(self, service: ServiceName) -> Hashable:
+        """Return the part of a cache key that identifies a service as the principal sees it.
 
-    def entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
-        """Return the encoded ``health/service`` response, cached until the service changes.
-
-        If ``is_passing`` is true, include only the instances whose checks are all passing.
+        Principals with the same access to a service share its responses. The caller must check that
+        the principal may read the service.
         """
-        # Any client may list the registry servers, so skip the access check.
-        if service == OWN_SERVICE:
-            return self._encode_entries(service, is_passing=is_passing)
         catalog = self.reads.catalog
-        key = service, is_passing, catalog.shows_checks(service), catalog.shows_checks("")
-        state = service_index(catalog, service), catalog.nodes.revision
-        body = self._entries.get(key, state)
-        if body is None:
-            body = self._encode_entries(service, is_passing=is_passing)
-            # Don't cache unknown names, because clients can request any number of them.
-            if catalog.service(service) is not None:
-                self._entries.put(key, state, body)
-        return body
+        return service, catalog.shows_checks(service), catalog.shows_checks(""), catalog.shows("")
 
-    def _encode_entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
-        entries = self.view().health_entries(service)
-        return msgspec.json.encode(only_passing(entries) if is_passing else entries)
+    def service_version(self, service: ServiceName) -> Version:
+        """Return the version of the data in the responses about a service."""
+        catalog = self.reads.catalog
+        if service == OWN_SERVICE:
+            return Version(catalog.revision, self.servers())
+        revision = max(service_index(catalog, service), catalog.nodes.revision)
+        # The revisions of a remote site decrease if that site is restored from a backup.
+        return Version(revision, revision if self._is_elsewhere else None)
 
     def topic(self, service: str) -> Topic:
         """Return the blocking-query topic for a service.

@@ -24,6 +24,9 @@ from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.api.http")
 
+BUFFERED_BYTES_MAX: Final = 1 << 20
+"""The size of the largest body that is written at once. Encrypting it takes about one slice."""
+
 Header = tuple[bytes, bytes]
 Headers = list[Header]
 
@@ -85,6 +88,18 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
         async for chunk in cooperatively(joined(self.parts)):
             left -= len(chunk)
             await send({"type": "http.response.body", "body": chunk, "more_body": left > 0})
+
+
+def compacted(parts: list[bytes]) -> list[bytes]:
+    """Join the parts of a body into one part, unless the body is large."""
+    return [b"".join(parts)] if sum(map(len, parts)) <= BUFFERED_BYTES_MAX else parts
+
+
+def response_of(parts: list[bytes], content_type: bytes, headers: Headers) -> AsgiResponse:
+    """Return a successful response, which is written in chunks if it has several parts."""
+    if len(parts) == 1:
+        return BufferedResponse.of(parts[0], 200, content_type, headers)
+    return ChunkedResponse(parts, content_type, headers)
 
 
 AtOnce = BufferedResponse | asyncio.Future[None] | None

@@ -25,6 +25,8 @@ from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.exchange import Exchange, head_of, head_of_repeated
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
 from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.chunking import pause
+from waypost._server.registry.scheduler import scheduler
 from waypost.errors import Overloaded
 
 if TYPE_CHECKING:
@@ -44,6 +46,11 @@ LINGER_BYTES: Final = 2 << 20
 The value is twice the default body limit, so that a client whose body is slightly too large still
 receives the error response.
 """
+_PARSED_AT_ONCE: Final = 4_096
+"""The maximum number of bytes to parse in one step.
+
+One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
+"""
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
 
@@ -58,6 +65,10 @@ class HttpConnection(asyncio.Protocol):
         self._scheme = "https" if is_tls else "http"
         self._dispatcher = server.dispatcher
         self._loop = asyncio.get_running_loop()
+        self._scheduler = scheduler()
+        self._unparsed: deque[bytes] = deque()
+        """The input that is waiting for a time slice or for earlier requests to finish."""
+        self._is_deferred = False
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
         self._common: dict[str, Any] = {"operator": operator}
@@ -115,6 +126,22 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._is_discarding = True
+        self._unparsed.clear()
+        if self._scheduler.has_time():
+            self._release()
+        else:
+            self._scheduler.defer(self._release, is_input=True)
+
+    def eof_received(self) -> bool:
+        """Close the connection, in a later slice if there is unparsed input or no time left."""
+        if self._transport is None or self._scheme == "https":
+            return False  # A TLS transport always closes itself.
+        if self._scheduler.has_time() and not self._is_deferred:
+            return False
+        self._scheduler.defer(self._transport.close, is_input=True)
+        return True
+
+    def _release(self) -> None:
         self._server.connections.discard(self)
         if "client_info" in self._common:
             self._common["client_info"].leave()
@@ -146,6 +173,33 @@ class HttpConnection(asyncio.Protocol):
     # Requests
 
     def data_received(self, data: bytes) -> None:
+        if self._unparsed:
+            self.pause_reading()
+        elif self._is_discarding or (len(data) <= _PARSED_AT_ONCE and self._scheduler.has_time()):
+            self._parse(data)
+            return
+        steps = range(0, len(data), _PARSED_AT_ONCE)
+        self._unparsed.extend(data[at : at + _PARSED_AT_ONCE] for at in steps)
+        self._defer()
+
+    def _defer(self) -> None:
+        if not self._is_deferred:
+            self._is_deferred = True
+            self._scheduler.defer(self._continue, is_input=True)
+
+    def _continue(self) -> None:
+        """Handle the requests and the input that were left over from an earlier slice."""
+        self._is_deferred = False
+        self._process_pending()
+        while self._unparsed and (len(self._exchanges) < 2 or self._is_discarding):
+            self._parse(self._unparsed.popleft())
+            if not self._scheduler.has_time():
+                break
+        is_full = len(self._exchanges) > 1 or (self._reading is not None and self._reading.is_full)
+        if self._is_discarding or not is_full:
+            self.resume_reading()
+
+    def _parse(self, data: bytes) -> None:
         if self._is_discarding:
             self._linger_bytes_left -= len(data)
             if self._linger_bytes_left < 0:
@@ -167,7 +221,7 @@ class HttpConnection(asyncio.Protocol):
                 return
             self._method = found[1]
             self._parser = httptools.HttpRequestParser(self)
-            self.data_received(b"PATCH" + data[found.end(1) :])
+            self._parse(b"PATCH" + data[found.end(1) :])
         except httptools.HttpParserError as error:
             self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
         if was_in_request and self._is_in_request and self._reading is None:
@@ -244,7 +298,7 @@ class HttpConnection(asyncio.Protocol):
         head = [target + b" HTTP/" + self._parser.get_http_version().encode()]
         head += [name + b": " + value for name, value in self._headers if name != b"upgrade"]
         self._parser = httptools.HttpRequestParser(self)
-        self.data_received(b"\r\n".join(head) + b"\r\n\r\n" + rest)
+        self._parse(b"\r\n".join(head) + b"\r\n\r\n" + rest)
 
     def _scope(self) -> Scope:
         url = self._url
@@ -277,6 +331,9 @@ class HttpConnection(asyncio.Protocol):
             exchange = self._exchanges[0]
             if exchange.task is not None:
                 break
+            if len(self._exchanges) > 1 and not self._scheduler.has_time():
+                self._defer()
+                break
             response = None if exchange.has_body else self._dispatcher.at_once(exchange.scope)
             if response is None:
                 exchange.task = self._loop.create_task(self._respond(exchange))
@@ -299,11 +356,15 @@ class HttpConnection(asyncio.Protocol):
 
     def _end_wait(self, _: object) -> None:
         self._exchanges[0].task = None
-        self.resume_reading()
-        self._process_pending()
+        if self._scheduler.has_time():
+            self.resume_reading()
+            self._process_pending()
+        else:
+            self._defer()
 
     async def _respond(self, exchange: Exchange) -> None:
         try:
+            await pause(is_input=True)
             await self._dispatcher(exchange.scope, exchange.receive, exchange.send)
         except Exception as error:
             log.error("A request failed with an unexpected error.", exc_info=error)
@@ -347,7 +408,10 @@ class HttpConnection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        if self._transport is not None and not self._transport.is_closing():
+        """Continue with the unparsed input, or read from the socket if there is none."""
+        if self._unparsed:
+            self._defer()
+        elif self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
     def completed(self, exchange: Exchange) -> None:

@@ -70,10 +70,15 @@ class Exchange:
 
     # Request
 
+    @property
+    def is_full(self) -> bool:
+        """True if the application must receive the buffered body before more is read."""
+        return len(self._body) > BODY_BYTES_HELD
+
     def feed(self, body: bytes) -> None:
         self._body += body
         self._body_size += len(body)
-        if len(self._body) > BODY_BYTES_HELD:
+        if self.is_full:
             self._connection.pause_reading()
         self._wake()
 

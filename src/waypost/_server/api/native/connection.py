@@ -23,6 +23,7 @@ from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, PEER_HELLO
 from waypost.errors import (
     Denied,
@@ -79,6 +80,7 @@ class NativeConnection(asyncio.Protocol):
         "_opened_ns",
         "_outbox",
         "_reader",
+        "_scheduler",
         "_server",
         "_unfinished_bytes",
         "_unsent",
@@ -95,10 +97,11 @@ class NativeConnection(asyncio.Protocol):
     def __init__(self, node: Node, registry: NodeRegistry, server: "NativeServer") -> None:
         self._node = node
         self._server = server
+        self._scheduler = scheduler()
         self._reader = FrameReader(REQUEST_BYTES_MAX)
         self._handler = RequestHandler(self, node, registry)
         self._held_back: list[Frame] = []
-        """The frames that arrived while reading was paused, in order."""
+        """The frames that are waiting for reading to resume or for a time slice, in order."""
         self._writes_in_flight = 0
         self._is_open = False
         self._is_leaving = False
@@ -145,10 +148,16 @@ class NativeConnection(asyncio.Protocol):
         except ProtocolViolation as violation:
             self.hang_up(violation)
             return
-        if self._is_reading:
-            self._take(frames)
-        else:
+        if not self._is_reading:
             self._held_back += frames
+        elif self._held_back:
+            # Earlier frames are still waiting for a time slice, so read no more until then.
+            self._held_back += frames
+            self._is_reading = False
+            assert self.transport is not None
+            self.transport.pause_reading()
+        elif self._handler.is_handshake_done or not self._divert_first_frames(frames):
+            self._take(frames)
         if self.client_info.principal is not None:
             self._count_unfinished(self._reader.unfinished_bytes)
 
@@ -172,6 +181,17 @@ class NativeConnection(asyncio.Protocol):
         self._update_reading()
         self._handler.catch_up()
 
+    def eof_received(self) -> bool:
+        """Close the connection after the frames that are waiting for a time slice."""
+        if self.transport is None or self.is_tls or not (self._held_back and self._is_resuming):
+            return False
+        self._scheduler.defer(self._close_when_handled, is_input=True)
+        return True
+
+    def _close_when_handled(self) -> None:
+        if not self.eof_received():
+            self.close()
+
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Release the connection's resources and start the session's grace period."""
         self._leave()
@@ -190,14 +210,17 @@ class NativeConnection(asyncio.Protocol):
     # Receiving
 
     def _take(self, frames: list[Frame]) -> None:
-        if not self._handler.is_handshake_done and self._divert_first_frames(frames):
-            return
+        """Handle frames until reading is paused or the time slice ends, and hold back the rest."""
         self._is_pipelining = len(frames) > 1
         coming = iter(frames)
-        take = self._handler.take
+        take, has_time = self._handler.take, self._scheduler.has_time
         try:
-            for kind, frame_id, body in coming:
-                take(kind, frame_id, body)
+            for frame in coming:
+                if not has_time():
+                    self._held_back += (frame, *coming)
+                    self._resume_soon()
+                    return
+                take(*frame)
                 if not self._is_reading:
                     self._held_back.extend(coming)
         except ProtocolViolation as violation:
@@ -269,20 +292,24 @@ class NativeConnection(asyncio.Protocol):
             if self._is_reading and self.transport is not None:
                 self._is_reading = False
                 self.transport.pause_reading()
-        elif not self._is_reading and not self._is_resuming:
-            # Resume in the next event loop iteration, not immediately. The caller may be in the
-            # middle of sending the responses for a log entry, and must finish before any new frame
-            # is handled.
+        elif not self._is_reading:
+            # Do not resume immediately. The caller may be in the middle of sending the responses
+            # for a log entry, and must finish before any new frame is handled.
+            self._resume_soon()
+
+    def _resume_soon(self) -> None:
+        if not self._is_resuming:
             self._is_resuming = True
-            asyncio.get_running_loop().call_soon(self._resume)
+            self._scheduler.defer(self._resume, is_input=True)
 
     def _resume(self) -> None:
         self._is_resuming = False
         if self.transport is None or self._needs_backpressure:
             return
-        self._is_reading = True
-        self.transport.resume_reading()
         frames, self._held_back = self._held_back, []
+        if not self._is_reading:
+            self._is_reading = True
+            self.transport.resume_reading()
         self._take(frames)
 
     def write_began(self) -> None:

@@ -55,10 +55,12 @@ from waypost._server.catalog import speedups
 from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
+from waypost._server.registry.chunking import pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.replica import Owner
 from waypost._server.registry.writes.validation import validate_sizes
@@ -207,10 +209,10 @@ class RequestHandler:
         self._watches.catch_up()
 
     def catch_up_soon(self) -> None:
-        """Schedule ``catch_up`` for the next event loop iteration."""
+        """Schedule ``catch_up`` for a later time slice."""
         if not self._is_catching_up:
             self._is_catching_up = True
-            asyncio.get_running_loop().call_soon(self.catch_up)
+            scheduler().defer(self.catch_up)
 
     def end(self, *, is_node_leaving: bool) -> None:
         self._watches.end_all()
@@ -737,6 +739,7 @@ class RequestHandler:
         async def run() -> None:
             PRINCIPAL.set(self._principal)
             PROTOCOL.set(NATIVE)
+            await pause(is_input=True)
             try:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:

@@ -16,6 +16,7 @@ from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.diagnostics.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import validate_service
@@ -49,6 +50,11 @@ class NativeWatch:
     @property
     def is_slow(self) -> bool:
         return self._connection.is_slow or self._unsent is not None
+
+    @property
+    def is_behind(self) -> bool:
+        """True if a part of a snapshot or some changes have yet to be sent."""
+        return self._unsent is not None or self.watcher.is_lagging
 
     def send_snapshot(self, revision: int, records: Records) -> None:
         self._unsent = revision, len(records), records.rows()
@@ -206,6 +212,9 @@ class NativeWatches:
         """Send pending updates for each watch until none are left or the write buffer is full."""
         for native in list(self._open.values()):
             if self._connection.is_slow:
+                break
+            if native.is_behind and not scheduler().has_time():
+                self._connection.handler.catch_up_soon()
                 break
             native.send_next_part()
             if not native.is_slow:

@@ -19,8 +19,8 @@ keys.
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
@@ -47,6 +47,7 @@ Larger chunks are split in half, so that inserting into a chunk and copying a ch
 """
 
 _key_of = attrgetter("key")
+_revision_of = attrgetter("revision")
 
 
 class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -105,21 +106,20 @@ class KeyTable:
         return self._by_key.get(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:
-        """Yield the pairs whose keys start with ``prefix``, in key order.
+        """Iterate over the pairs whose keys start with ``prefix``, in key order."""
+        return chain.from_iterable(self.chunks_under(prefix))
 
-        The table must not be modified during the iteration.
-        """
-        number = max(0, bisect_right(self._starts, prefix) - 1)
-        chunks = self._chunks
-        if number == len(chunks):
-            return
-        at = bisect_left(chunks[number], prefix, key=_key_of)
-        while number < len(chunks):
-            for pair in islice(chunks[number], at, None):
-                if not pair.key.startswith(prefix):
-                    return
-                yield pair
-            number, at = number + 1, 0
+    def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
+        """Return the pairs under a prefix in short lists, which later changes do not affect."""
+        found: list[list[Pair]] = []
+        for number in range(max(0, bisect_right(self._starts, prefix) - 1), len(self._chunks)):
+            chunk = self._chunks[number]
+            low = bisect_left(chunk, prefix, key=_key_of)
+            high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
+            found.append(chunk[low:high])
+            if high < len(chunk):
+                break
+        return found
 
     def held_by(self, holder: str) -> list[str]:
         """Return the sorted keys that a lock session holds."""
@@ -127,7 +127,7 @@ class KeyTable:
 
     def revision_under(self, prefix: str) -> Revision:
         """Return the revision of the latest change under a prefix."""
-        latest = max((pair.revision for pair in self.under(prefix)), default=0) if prefix else 0
+        latest = max(map(_revision_of, self.under(prefix)), default=0) if prefix else 0
         if not latest:
             return self.revision
         return max(latest, self._buried_under(prefix), self.forgotten)

@@ -97,6 +97,11 @@ def _load_metrics(node: Node) -> list[Metric]:
             sync_s,
         ),
         _counter("stalls_total", "Number of times the event loop stalled.", node.ticker.stalls),
+        _gauge(
+            "longest_stall_seconds",
+            "CPU time of the longest event loop iteration in the last one to two minutes.",
+            node.ticker.scheduler.longest_stall_s,
+        ),
         _counter(
             "watch_coalesced_total",
             "Number of times a slow watcher received the latest state instead of each change.",

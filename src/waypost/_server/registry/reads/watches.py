@@ -11,11 +11,16 @@ service has confirmed the drain's revision.
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
 
-Invariant: A watcher that is not lagging has been sent all changes up to the catalog's revision.
+A batch is sent to the watchers of a service in a *round*, which may take many iterations of the
+event loop (see ``scheduler``). Changes that occur during a round form the batch of the next round.
+
+Invariant: Between rounds, a watcher that is not lagging has been sent all changes up to the
+catalog's revision.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections import ChainMap
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -31,7 +36,7 @@ ALL: Final = ""
 
 
 class ChangeBatch:
-    """The changes that one log entry made to the watched services."""
+    """The changes that one or more consecutive log entries made to the watched services."""
 
     __slots__ = ("changes", "encoded", "revision")
 
@@ -77,6 +82,8 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """True if each change should include the identity that made it."""
     only: Collection[ServiceName] = ()
     """The services to include in snapshots when watching all services. Empty means no filter."""
+    is_internal: bool = False
+    """Whether the reader is a cache or an index, which must receive each change without delay."""
     holds_other_sites: bool = False
     """Whether the client's cache contains instances from remote sites."""
     shows: Callable[[ServiceName], bool] = lambda _: True
@@ -119,18 +126,30 @@ class _Barrier:
         self.done = done
 
 
+def _run_at_once(steps: Iterator[None]) -> None:
+    for _ in steps:
+        pass
+
+
 class Watches:
     """The active watches on this node."""
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(
+        self, catalog: Catalog, run: Callable[[Iterator[None]], None] = _run_at_once
+    ) -> None:
+        """Create an empty set of watches. ``run`` executes rounds, like ``Scheduler.run``."""
         self._catalog = catalog
+        self._run = run
         self._by_service: dict[str, dict[Watcher, None]] = {}
+        self._internal: dict[str, dict[Watcher, None]] = {}
+        self._next_round: dict[str, list[ChangeBatch]] = {}
+        """The batches that have not been sent yet, for each service with a round in progress."""
         self._barriers: list[_Barrier] = []
         self.coalesced = 0
         """The number of times that changes were coalesced because a watcher was too slow."""
 
     def __len__(self) -> int:
-        return sum(map(len, self._by_service.values()))
+        return sum(map(len, (*self._by_service.values(), *self._internal.values())))
 
     def begin(
         self,
@@ -142,6 +161,7 @@ class Watches:
         may_be_ahead: bool = False,
         sees_by: bool = False,
         only: Collection[str] = (),
+        is_internal: bool = False,
     ) -> Watcher:
         """Start a watch, bring its reader up to date, and then send the reader each change.
 
@@ -149,7 +169,9 @@ class Watches:
         """
         watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
         watcher.only = only
-        self._by_service.setdefault(service, {})[watcher] = None
+        (self._internal if is_internal else self._by_service).setdefault(service, {})[watcher] = (
+            None
+        )
         if since > self._catalog.revision and may_be_ahead:
             watcher.sent = since
             reader.send_bookmark(since)
@@ -166,64 +188,120 @@ class Watches:
     def replace(self, catalog: Catalog) -> None:
         """Switch to a new catalog and bring all watchers up to date."""
         self._catalog = catalog
-        for watcher in [each for watchers in self._by_service.values() for each in watchers]:
-            if watcher.reader.is_slow:
-                watcher.is_lagging = True
-            else:
-                watcher.is_lagging = False
-                self._bring_up(watcher)
+        for watcher in [each for watchers in self._internal.values() for each in watchers]:
+            self._bring_up(watcher)
+        watchers = [each for watchers in self._by_service.values() for each in watchers]
+        for watcher in watchers:
+            watcher.is_lagging = True
+        self._run(self._resume_all(watchers))
+
+    def _resume_all(self, watchers: list[Watcher]) -> Iterator[None]:
+        for watcher in watchers:
+            yield
+            if self._is_active(watcher) and watcher.is_lagging and not watcher.reader.is_slow:
+                self._resume(watcher)
+
+    def _is_active(self, watcher: Watcher) -> bool:
+        return watcher in self._by_service.get(watcher.service, ())
 
     def end(self, watcher: Watcher) -> None:
         """Stop a watch. Calling this again has no effect."""
-        watchers = self._by_service.get(watcher.service)
+        by_service = self._by_service if self._is_active(watcher) else self._internal
+        watchers = by_service.get(watcher.service)
         if watchers is not None:
             watchers.pop(watcher, None)
             if not watchers:
-                del self._by_service[watcher.service]
+                del by_service[watcher.service]
         for barrier in self._barriers:
             barrier.waiting.discard(watcher)
         self._release()
 
     def publish(self, entry: EntryChanges) -> None:
         """Send an entry's changes to their watchers. Unwatched changes are not decoded."""
-        by_service = self._by_service
-        if not by_service:
+        clients, internal = self._by_service, self._internal
+        if not clients and not internal:
             return
-        watched = entry.unpacked(None if ALL in by_service else by_service)
+        is_all_watched = ALL in clients or ALL in internal
+        names = ChainMap(clients, internal) if internal else clients
+        watched = entry.unpacked(None if is_all_watched else names)
         changed: dict[str, list[Change]] = {}
         for change in watched:
             changed.setdefault(change.record.instance.service, []).append(change)
-        for service, changes in (changed | {ALL: watched}).items():
-            if changes and service in by_service:
-                self._notify(by_service[service], ChangeBatch(entry.revision, changes))
+        batches = {
+            service: ChangeBatch(entry.revision, changes)
+            for service, changes in (changed | {ALL: watched}).items()
+            if changes and service in names
+        }
+        for service, batch in batches.items():
+            for watcher in list(internal.get(service, ())):
+                self._send(watcher, batch, batch.anonymous(), batch.revision)
+        for service, batch in batches.items():
+            if service in self._next_round:
+                self._next_round[service].append(batch)
+            elif service in clients:
+                self._next_round[service] = [batch]
+                self._run(self._rounds(service))
 
-    def _notify(self, watchers: dict[Watcher, None], batch: ChangeBatch) -> None:
-        anonymous = batch.anonymous()
-        for watcher in watchers:
-            reader = watcher.reader
-            if watcher.is_lagging or reader.is_slow:
-                watcher.is_lagging = True
-            elif watcher.sent < batch.revision:
-                reader.send_changes(batch if watcher.sees_by else anonymous)
-                watcher.sent = batch.revision
+    def _rounds(self, service: str) -> Iterator[None]:
+        """Send a service's pending batches to its watchers until none are left."""
+        try:
+            while batches := self._next_round[service]:
+                self._next_round[service] = []
+                changes = [change for each in batches for change in each.changes]
+                batch = ChangeBatch(batches[-1].revision, changes)
+                anonymous = batch.anonymous()
+                for watcher in list(self._by_service.get(service, ())):
+                    yield
+                    if self._is_active(watcher):
+                        self._send(watcher, batch, anonymous, batches[0].revision)
+        finally:
+            del self._next_round[service]
+
+    def _send(
+        self, watcher: Watcher, batch: ChangeBatch, anonymous: ChangeBatch, first: int
+    ) -> None:
+        """Send a batch that covers the revisions from ``first`` to ``batch.revision``."""
+        if watcher.is_lagging or watcher.reader.is_slow:
+            watcher.is_lagging = True
+            return
+        if watcher.sent < first:
+            watcher.sent = batch.revision
+            watcher.reader.send_changes(batch if watcher.sees_by else anonymous)
+        elif watcher.sent < batch.revision:  # The watcher already has a part of the batch.
+            self._bring_up(watcher)
+        if self._barriers and not watcher.confirms:
+            self.confirmed(watcher, watcher.sent)
 
     def catch_up(self, watcher: Watcher) -> None:
         """Send a lagging watcher the changes that it missed while its buffer was full."""
         if watcher.is_lagging:
-            watcher.is_lagging = False
             self.coalesced += 1
-            self._bring_up(watcher)
-            if not watcher.confirms:
-                self.confirmed(watcher, watcher.sent)
+            self._resume(watcher)
+
+    def _resume(self, watcher: Watcher) -> None:
+        watcher.is_lagging = False
+        self._bring_up(watcher)
+        if not watcher.confirms:
+            self.confirmed(watcher, watcher.sent)
 
     def bookmark(self) -> None:
         """Send the current revision to all up-to-date watchers, as a point to resume from later."""
-        revision = self._catalog.revision
-        for watchers in self._by_service.values():
+        for watchers in self._internal.values():
             for watcher in watchers:
-                if not watcher.is_lagging and not watcher.reader.is_slow:
-                    watcher.sent = max(watcher.sent, revision)
-                    watcher.reader.send_bookmark(watcher.sent)
+                self._send_bookmark(watcher)
+        self._run(self._bookmarks())
+
+    def _bookmarks(self) -> Iterator[None]:
+        for service in list(self._by_service):
+            for watcher in list(self._by_service.get(service, ())):
+                yield
+                if self._is_active(watcher) and service not in self._next_round:
+                    self._send_bookmark(watcher)
+
+    def _send_bookmark(self, watcher: Watcher) -> None:
+        if not watcher.is_lagging and not watcher.reader.is_slow:
+            watcher.sent = max(watcher.sent, self._catalog.revision)
+            watcher.reader.send_bookmark(watcher.sent)
 
     def confirmed(self, watcher: Watcher, revision: int) -> None:
         """Record that a watcher has applied all changes up to ``revision``."""
@@ -241,7 +319,8 @@ class Watches:
             The total number of watchers, and the number that did not acknowledge the revision in
             time.
         """
-        watchers = [*self._by_service.get(service, ()), *self._by_service.get(ALL, ())]
+        tables = self._by_service, self._internal
+        watchers = [w for table in tables for name in (service, ALL) for w in table.get(name, ())]
         waiting = {w for w in watchers if (w.seen if w.confirms else w.sent) < revision}
         if not waiting:
             return len(watchers), 0

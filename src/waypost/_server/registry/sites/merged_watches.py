@@ -10,12 +10,13 @@ other's instances, so instances are never passed on to a third site.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from time import thread_time
 from typing import Final
 
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.sites.lookup import Lookups
 from waypost.model import ServiceName, resolvable
 
@@ -53,7 +54,7 @@ class MergedWatches:
         names = options.only if service == ALL else [service]
         if not names:
             return begin_here(reader)
-        merging = _MergingReader(reader, names, self._lookups, options.shows)
+        merging = _MergingReader(reader, names, self._lookups, options.shows, self._revision)
         merging.holds_other_sites = options.holds_other_sites
         merging.watcher = begin_here(merging)
         for name in names:
@@ -87,11 +88,18 @@ class MergedWatches:
             self._round = asyncio.get_running_loop().call_at(self._rests_until, self._send_round)
 
     def _send_round(self) -> None:
-        self._round, began_s = None, thread_time()
-        revision = self._revision()
-        self._outdated -= {each for each in list(self._outdated) if each.bring_up(revision)}
-        rest_s = max(REST * (thread_time() - began_s), RETRY_S if self._outdated else 0)
-        self._rests_until = asyncio.get_running_loop().time() + rest_s
+        scheduler().run(self._round_steps())
+
+    def _round_steps(self) -> Iterator[None]:
+        cpu_s = 0.0
+        for reader in list(self._outdated):
+            yield
+            began_s = thread_time()
+            if reader in self._outdated and reader.bring_up(self._revision()):
+                self._outdated.discard(reader)
+            cpu_s += thread_time() - began_s
+        rest_s = max(REST * cpu_s, RETRY_S if self._outdated else 0)
+        self._round, self._rests_until = None, asyncio.get_running_loop().time() + rest_s
         if self._outdated:
             self._plan_round()
 
@@ -105,7 +113,9 @@ class _MergingReader:
         names: Collection[ServiceName],
         lookups: Lookups,
         shows: Callable[[ServiceName], bool],
+        revision: Callable[[], int],
     ) -> None:
+        self._revision = revision
         self._reader = reader
         self.names = names
         self._lookups = lookups
@@ -139,7 +149,10 @@ class _MergingReader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         if self._versions() != self._sent:
-            self.send_snapshot(batch.revision)
+            # The batch may have been delayed, but the snapshot has the current instances.
+            self.send_snapshot(revision := self._revision())
+            if revision > batch.revision:
+                self.watcher.sent = revision
         # Pass the changes on, unless the watch is for a single service that has failed over to a
         # remote site. In that case, the last snapshot is still current. If the watch covers several
         # services, the wrapped reader filters the changes.

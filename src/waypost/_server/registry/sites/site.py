@@ -22,6 +22,7 @@ from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Watches
+from waypost._server.registry.scheduler import scheduler
 from waypost.errors import TooStale
 from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, ServiceName
 
@@ -42,7 +43,8 @@ class Site:
         self.name = name
         self.address = address
         self.catalog = Catalog()
-        self.responses, self.watches = ResponseCache(self.catalog), Watches(self.catalog)
+        self.responses = ResponseCache(self.catalog)
+        self.watches = Watches(self.catalog, lambda steps: scheduler().run(steps))
         self.cluster = ""
         """The site's cluster id, or empty until its first snapshot arrives."""
         self.revision: Revision = 0

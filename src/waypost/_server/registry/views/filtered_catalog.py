@@ -284,6 +284,10 @@ class _FilteredKeys:
     def under(self, prefix: str) -> Iterator[Pair]:
         return (pair for pair in self._whole.under(prefix) if self._shows(pair.key))
 
+    def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
+        chunks = self._whole.chunks_under(prefix)
+        return ([pair for pair in chunk if self._shows(pair.key)] for chunk in chunks)
+
     def revision_under(self, prefix: str) -> Revision:
         return self._whole.revision_under(prefix)
 

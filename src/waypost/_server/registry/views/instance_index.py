@@ -9,7 +9,7 @@ from typing import Final, Generic, TypeVar
 
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceKey, Record
@@ -44,24 +44,39 @@ class InstanceIndex(Generic[_Key]):
         self._added = 0
         """The number of instances indexed since the last rebuild, including removed instances."""
         self._building = self._build()
+        self._is_built = False
 
     async def find(self, key: _Key) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
-        async for _ in cooperatively(self._building):
-            pass
-        return self.find_at_once(key)
+        while not self._is_built:  # A snapshot restarts the build.
+            async for _ in cooperatively(self._building):
+                pass
+        places = await sorted_cooperatively(self._places(key))
+        records = (self._verified(key, place) for place in places)
+        return [record async for record in cooperatively(records) if record is not None]
 
     def find_at_once(self, key: _Key) -> list[Record]:
         """Return the matching instances synchronously, building the index first if necessary."""
         for _ in self._building:
             pass
-        hints, found = self._hints.pop(key, {}), list[Record]()
-        for place in [hints] if isinstance(hints, tuple) else sorted(hints):
-            record = (self._reads.catalog.service(place[0]) or {}).get(place[1])
-            if record is not None and key in self._keys_of(record):
-                self._hint(key, place)
-                found.append(record)
-        return found
+        records = (self._verified(key, place) for place in sorted(self._places(key)))
+        return [record for record in records if record is not None]
+
+    def _places(self, key: _Key) -> list[InstanceKey]:
+        hints = self._hints.get(key, {})
+        return [hints] if isinstance(hints, tuple) else list(hints)
+
+    def _verified(self, key: _Key, place: InstanceKey) -> Record | None:
+        """Return an indexed instance, or remove the entry and return None if it is stale."""
+        record = (self._reads.catalog.service(place[0]) or {}).get(place[1])
+        if record is not None and key in self._keys_of(record):
+            return record
+        hints = self._hints.get(key)
+        if isinstance(hints, dict):
+            hints.pop(place, None)
+        if hints in (place, {}):
+            del self._hints[key]
+        return None
 
     def close(self) -> None:
         """Discard the index and stop watching the catalog. The next lookup rebuilds the index."""
@@ -86,10 +101,14 @@ class InstanceIndex(Generic[_Key]):
     def _build(self) -> Iterator[None]:
         if self._stop is None:
             self._stop = self._reads.listen("", self)
+        building = self._building
         for name in self._reads.catalog.service_names():
             for record in self._reads.catalog.records(name):
                 self._add(record)
                 yield
+                if building is not self._building:
+                    return
+        self._is_built = True
 
     def _add(self, record: Record) -> None:
         are_new = [self._hint(key, key_of(record)) for key in self._keys_of(record)]

@@ -296,6 +296,10 @@ class ReadView(ABC):
         return listed
 
     def listen(self, service: ServiceName, reader: Reader) -> Callable[[], None]:
-        """Send a service's future changes to ``reader``. Return a function that unsubscribes."""
-        watcher = self.begin_watch(service, reader, self.revision, WatchOptions())
+        """Send a service's future changes to ``reader``. Return a function that unsubscribes.
+
+        The changes are sent while their entry is applied, which suits the node's caches and
+        indexes. Use ``begin_watch`` for a watch on behalf of a client.
+        """
+        watcher = self.begin_watch(service, reader, self.revision, WatchOptions(is_internal=True))
         return partial(self.end_watch, watcher)

@@ -119,6 +119,7 @@ class LocalView(ReadView):
             may_be_ahead=options.may_be_ahead,
             sees_by=options.sees_by,
             only=options.only,
+            is_internal=options.is_internal,
         )
 
     def end_watch(self, watcher: Watcher) -> None:

@@ -1,0 +1,137 @@
+"""Build each distinct response once, however many requests need it at the same time."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from typing import Any, Final, NamedTuple, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from waypost._server.registry.scheduler import Wakeup, scheduler
+from waypost.model import Revision
+
+BYTES_MAX: Final = 64 << 20
+"""The total size of the cached values above which the oldest ones are dropped.
+
+The newest value is always retained, so that a larger response is still built only once.
+"""
+RETAINED_S: Final = 30.0
+"""The minimum time for which a value is cached if there is room. The maximum is twice as long.
+
+Rebuilding a response this rarely costs little, and the responses to queries that nobody repeats
+are soon freed.
+"""
+_ENTRY_BYTES: Final = 512
+"""The approximate memory overhead of a cache entry, which bounds the number of empty responses."""
+
+_T = TypeVar("_T")
+
+
+class Version(NamedTuple):
+    """The data that a value is built from."""
+
+    revision: Revision
+    """A value that was built at this revision or later can be used."""
+    state: object = None
+    """Any other inputs. A value can only be used if these are equal."""
+
+
+class _Entry(NamedTuple):
+    version: Version
+    value: Any
+    size: int
+    number: int
+    """The position of this entry's build among all builds, in the order in which they began."""
+    built_s: float
+
+
+class SharedResponses:
+    """A cache of values that are built asynchronously.
+
+    A key must include everything that affects the value, including the principal's permissions.
+    """
+
+    def __init__(self) -> None:
+        self._entries = OrderedDict[Hashable, _Entry]()
+        self._size = self._builds = 0
+        self._waiting: dict[Hashable, list[Wakeup]] = {}
+        """The requests that are waiting for each value that is being built."""
+        self._lanes = WeakValueDictionary[Hashable, asyncio.Lock]()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def find(self, key: Hashable, revision: Revision, state: object = None) -> Any:
+        """Return the cached value if it is recent enough, or None."""
+        entry = self._entries.get(key)
+        if entry is None or entry.version.revision < revision or entry.version.state != state:
+            return None
+        return entry.value
+
+    async def get(
+        self,
+        key: Hashable,
+        version: Callable[[], Version],
+        build: Callable[[], Awaitable[tuple[_T, int]]],
+        lane: Hashable,
+    ) -> _T:
+        """Return a value that is at least as recent as ``version()`` is now.
+
+        ``build`` returns a new value and its size in bytes, including the size of its key. Values
+        with the same ``lane`` are built one after another. Thousands of distinct queries for one
+        subject thus neither hold thousands of partial responses nor delay other subjects.
+        """
+        needed, builds = version(), self._builds
+        value: _T | None
+        while (value := self.find(key, *needed)) is None:
+            if key in self._entries and self._entries[key].number > builds:
+                return cast("_T", self._entries[key].value)  # Its build began after this call.
+            if key not in self._waiting:
+                return await self._build(key, version, build, lane)
+            self._waiting[key].append(wakeup := Wakeup(scheduler()))
+            await wakeup
+        return value
+
+    async def _build(
+        self,
+        key: Hashable,
+        version: Callable[[], Version],
+        build: Callable[[], Awaitable[tuple[_T, int]]],
+        lane: Hashable,
+    ) -> _T:
+        self._waiting[key] = []
+        try:
+            async with self._lanes.setdefault(lane, asyncio.Lock()):
+                self._builds += 1
+                began, number = version(), self._builds
+                value, size = await build()
+            now_s = asyncio.get_running_loop().time()
+            self._put(key, _Entry(began, value, size + _ENTRY_BYTES, number, now_s))
+            return value
+        finally:
+            # If the build failed or was canceled, the first of these requests builds the value.
+            for wakeup in self._waiting.pop(key):
+                wakeup.wake()
+
+    def _put(self, key: Hashable, entry: _Entry) -> None:
+        if key in self._entries:
+            self._drop(key)
+        while self._entries and self._size > BYTES_MAX:
+            self._drop(next(iter(self._entries)))
+        self._entries[key] = entry
+        self._size += entry.size
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(RETAINED_S, self._expire)
+
+    def _drop(self, key: Hashable) -> None:
+        self._size -= self._entries.pop(key).size
+
+    def _expire(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(RETAINED_S, self._expire) if self._entries else None
+        scheduler().run(self._drop_older(loop.time() - RETAINED_S))
+
+    def _drop_older(self, built_s: float) -> Iterator[None]:
+        while self._entries:
+            key, entry = next(iter(self._entries.items()))
+            if entry.built_s > built_s:
+                return
+            self._drop(key)
+            yield

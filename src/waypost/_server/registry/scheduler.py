@@ -1,0 +1,179 @@
+"""Limit the time that one iteration of the event loop spends on clients.
+
+All work whose amount depends on clients shares one time budget, so the length of an iteration does
+not grow with the number of requests, waiters or watchers. Such work calls ``Scheduler.has_time``
+between steps, and queues its remaining steps when the budget is spent. Each iteration has three
+slices of ``TIME_SLICE_S``:
+
+1. Queued input, which is requests that have arrived but have not been started. A lease renewal
+   therefore never waits behind a fan-out.
+2. Other queued work, such as fan-outs, woken waiters and long responses, in round-robin order.
+3. Work that is started by a socket or a timer.
+
+Consensus messages, disk completions and timers are never queued, so they run in every iteration.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextvars import Context, copy_context
+from functools import partial
+from time import perf_counter, thread_time
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+TIME_SLICE_S: Final = 0.002
+"""The length of a slice.
+
+A write needs several iterations on each node, so an iteration must be much shorter than the
+heartbeat interval. Slices are measured in CPU time, so a busy machine does not cause short work to
+be split.
+"""
+_STEPS_MAX: Final = 256
+"""The maximum number of steps of a fan-out per slice.
+
+uvloop postpones socket writes to the end of the iteration, so the slice does not include their
+cost. This many writes take a few milliseconds.
+"""
+STALL_WINDOW_S: Final = 60.0
+"""The minimum time for which a stall is reported. It covers the usual scrape intervals."""
+
+Callback = Callable[[], object]
+
+
+class Scheduler:
+    """The time budget and the queued work of one event loop. Use ``scheduler()`` to get it."""
+
+    def __init__(self) -> None:
+        self._input: deque[Callback] = deque()
+        self._work: deque[Callback] = deque()
+        self._is_scheduled = False
+        """True if ``_iterate`` will run in the next iteration."""
+        self._until_cpu_s = 0.0
+        self._check_at_s = 0.0
+        """The earliest wall-clock time at which the slice can end.
+
+        Reading the CPU time is a system call, which is too slow to make for every request.
+        """
+        self._iterated_cpu_s: float | None = None
+        self._stalls_s = [0.0, 0.0]
+        """The longest iteration of the previous window and of the current window."""
+        self._window_end_s = 0.0
+
+    @property
+    def longest_stall_s(self) -> float:
+        """An upper bound on the CPU time of any iteration in the last one to two minutes."""
+        return max(self._stalls_s)
+
+    def reset_stalls(self) -> None:
+        """Forget all iterations up to and including the current one."""
+        self._stalls_s, self._iterated_cpu_s = [0.0, 0.0], None
+
+    def has_time(self) -> bool:
+        """Return True if the caller may take another step in this iteration."""
+        if perf_counter() < self._check_at_s:
+            return True
+        if not self._is_scheduled:
+            # The loop may have iterated any number of times since the slice began. Start a new
+            # slice, which can only be followed by another after the loop has iterated.
+            self._schedule()
+            self._begin_slice()
+        left_s = self._until_cpu_s - thread_time()
+        self._check_at_s = perf_counter() + left_s
+        return left_s > 0
+
+    def defer(self, callback: Callback, *, is_input: bool = False) -> None:
+        """Queue a callback for a later iteration. It runs in an empty ``contextvars`` context."""
+        (self._input if is_input else self._work).append(callback)
+        if not self._is_scheduled:
+            self._schedule()
+
+    def run(self, steps: Iterator[None]) -> None:
+        """Exhaust a generator that yields before each step, starting now if there is time."""
+        for count, _ in enumerate(steps, 1):
+            if count == _STEPS_MAX or not self.has_time():
+                self.defer(partial(self.run, steps))
+                return
+
+    def _schedule(self) -> None:
+        self._is_scheduled = True
+        asyncio.get_running_loop().call_soon(self._iterate, context=Context())
+
+    def _begin_slice(self) -> None:
+        self._until_cpu_s = thread_time() + TIME_SLICE_S
+        self._check_at_s = perf_counter() + TIME_SLICE_S
+
+    def _iterate(self) -> None:
+        self._measure()
+        self._is_scheduled = False
+        if self._input or self._work:
+            self._schedule()
+            for queue in (self._input, self._work):
+                self._begin_slice()
+                for _ in range(len(queue)):
+                    queue.popleft()()
+                    if not self.has_time():
+                        break
+        self._begin_slice()
+
+    def _measure(self) -> None:
+        """Record the CPU time since the last call, which includes at least one whole iteration."""
+        now_s, cpu_s = perf_counter(), thread_time()
+        if now_s > self._window_end_s:
+            self._stalls_s, self._window_end_s = [self._stalls_s[1], 0.0], now_s + STALL_WINDOW_S
+        if self._iterated_cpu_s is not None:
+            self._stalls_s[1] = max(self._stalls_s[1], cpu_s - self._iterated_cpu_s)
+        self._iterated_cpu_s = cpu_s
+
+
+_schedulers: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Scheduler]()
+
+
+def scheduler() -> Scheduler:
+    """Return the scheduler of the running event loop."""
+    loop = asyncio.get_running_loop()
+    found = _schedulers.get(loop)
+    if found is None:
+        found = _schedulers[loop] = Scheduler()
+    return found
+
+
+class Wakeup(asyncio.Future[None]):
+    """A future whose task resumes within a slice after ``wake`` is called or it is canceled.
+
+    Ordinary futures that complete together resume all of their tasks in the same iteration.
+    Exactly one task must await a ``Wakeup``, and it must do so before the loop iterates.
+    """
+
+    __slots__ = ("_is_input", "_is_queued", "_resume", "_scheduler")
+
+    def __init__(self, slices: Scheduler, *, is_input: bool = False) -> None:
+        super().__init__()
+        self._scheduler = slices
+        self._is_input = is_input
+        self._is_queued = False
+        self._resume: tuple[Callable[[Any], object], Context] | None = None
+
+    def wake(self) -> "Wakeup":
+        """Queue the task to be resumed, unless it is already queued, and return this future."""
+        if not self._is_queued:
+            self._is_queued = True
+            self._scheduler.defer(self._run, is_input=self._is_input)
+        return self
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        self.wake()
+        return super().cancel(msg)
+
+    def add_done_callback(
+        self, fn: Callable[[Any], object], /, *, context: Context | None = None
+    ) -> None:
+        assert self._resume is None, "Only one task may await a Wakeup."
+        self._resume = fn, copy_context() if context is None else context
+
+    def _run(self) -> None:
+        if not self.done():
+            self.set_result(None)
+        if self._resume is not None:
+            (resume, context), self._resume = self._resume, None
+            context.run(resume, self)
