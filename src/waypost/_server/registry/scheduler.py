@@ -66,8 +66,8 @@ class Scheduler:
         return max(self._stalls_s)
 
     def reset_stalls(self) -> None:
-        """Forget all iterations up to and including the current one."""
-        self._stalls_s, self._iterated_cpu_s = [0.0, 0.0], None
+        """Forget all work that has been done so far."""
+        self._stalls_s, self._iterated_cpu_s = [0.0, 0.0], thread_time()
 
     def has_time(self) -> bool:
         """Return True if the caller may take another step in this iteration."""

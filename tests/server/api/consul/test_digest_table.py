@@ -17,7 +17,7 @@ async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_tol
     await asyncio.gather(*(server.register(name, "i") for name in names))
     table = DigestTable(server.registry.unfiltered, tags_digest, lambda: 0)
     refreshing = asyncio.create_task(table.refresh())
-    while not table.rows:  # noqa: ASYNC110
+    while not table.rows:
         await asyncio.sleep(0)
     (passed,) = table.rows
     await server.register(passed, "i", tags=("new",))

@@ -1,0 +1,153 @@
+"""Thousands of Consul blocking queries wait on a service that changes twice a second.
+
+All queries go to the leader of a three-node cluster. Half of them have no filter, and the others
+use tags, filter expressions that are shared, or filter expressions that are unique. Meanwhile,
+native and HTTP providers of other services renew short leases at the same node.
+"""
+
+import asyncio
+import contextlib
+import re
+import resource
+import time
+from collections.abc import AsyncIterator
+from typing import NamedTuple, cast
+
+import httpx2
+
+import waypost
+from benchmarks.clusters import NAMES, OurCluster, our_cluster
+from waypost._server.app import new_event_loop
+
+INSTANCES = 20
+PROVIDERS = 5
+TTL_S = 10
+"""The TTL of the HTTP providers, which renew three times per TTL."""
+_INDEX = re.compile(rb"X-Consul-Index: (\d+)")
+_LENGTH = re.compile(rb"Content-Length: (\d+)")
+
+
+class Result(NamedTuple):
+    """The outcome of one run."""
+
+    changes: int
+    responses: int
+    outdated: int
+    """The number of queries that had not received the last change when the run ended."""
+    elections: int
+    lost_leases: int
+    longest_stall_ms: float
+    """The CPU time of the longest event loop iteration on any node."""
+
+
+class _Query(asyncio.Protocol):
+    """A client that repeats a blocking query with the index of its last response."""
+
+    def __init__(self, number: int) -> None:
+        unique = f"filter=Service.ID!=x{number}"
+        filtered = ("passing&tag=http", "filter=Service.Meta.zone==a", "tag=v1&near=_agent", unique)
+        self._query = ("passing" if number % 2 else filtered[number // 2 % 4]).encode()
+        self._left = self.index = self.responses = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        self._request()
+
+    def data_received(self, data: bytes) -> None:
+        if not self._left:
+            head = data[: data.index(b"\r\n\r\n") + 4]
+            self.index = int(_INDEX.findall(head)[0])
+            self._left = len(head) + int(_LENGTH.findall(head)[0])
+        self._left -= len(data)
+        if not self._left:
+            self.responses += 1
+            self._request()
+
+    def _request(self) -> None:
+        line = b"GET /v1/health/service/busy?%b&index=%d HTTP/1.1" % (self._query, self.index)
+        self.transport.write(line + b"\r\nHost: localhost\r\n\r\n")
+
+
+async def _put(client: httpx2.AsyncClient, service: str, number: int, **fields: object) -> int:
+    body = {"host": "127.0.0.1", "port": 1 + number, **fields}
+    response = await client.put(f"/api/v1/services/{service}/instances/i{number}", json=body)
+    return int(response.raise_for_status().json()["revision"])
+
+
+async def _change(client: httpx2.AsyncClient, number: int) -> int:
+    meta = {"zone": "ab"[number % 2], "change": str(number)}
+    return await _put(client, "busy", number % INSTANCES, ttl=0, tags=["http", "v1"], meta=meta)
+
+
+@contextlib.asynccontextmanager
+async def _providers(native: str, client: httpx2.AsyncClient) -> AsyncIterator[None]:
+    async def renew(number: int) -> None:
+        while True:
+            await client.post(f"/api/v1/services/live/instances/i{number}/renew")
+            await asyncio.sleep(TTL_S / 3)
+
+    async with contextlib.AsyncExitStack() as stack:
+        for number in range(PROVIDERS):
+            registry = await stack.enter_async_context(waypost.connect(native))
+            await registry.register("live", id=f"n{number}", host="127.0.0.1", port=100 + number)
+            await _put(client, "live", number, ttl=TTL_S)
+            stack.callback(asyncio.create_task(renew(number)).cancel)
+        yield
+
+
+async def _longest_stall_ms(client: httpx2.AsyncClient, cluster: OurCluster) -> float:
+    texts = [(await client.get(f"http://{cluster.http(name)}/metrics")).text for name in NAMES]
+    found = re.findall(r"^waypost_longest_stall_seconds (\S+)", "".join(texts), re.MULTILINE)
+    return 1000 * max(map(float, found))
+
+
+async def _round(client: httpx2.AsyncClient) -> int:
+    members = (await client.get("/api/v1/consensus")).json()["members"]
+    return max(int(member["round"]) for member in members)
+
+
+async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
+    leader, loop = cluster.leader(), asyncio.get_running_loop()
+    host, _, port = cluster.http(leader).rpartition(":")
+    client = httpx2.AsyncClient(base_url=f"http://{host}:{port}", timeout=60)
+    async with client, _providers(cluster.native(leader), client):
+        revision = max([await _change(client, number) for number in range(INSTANCES)])
+        first_round, queries = await _round(client), [_Query(number) for number in range(count)]
+        for query in queries:
+            await loop.create_connection(lambda query=query: query, host, int(port))
+        began, changes, stall_ms = time.monotonic(), 0, 0.0
+        while time.monotonic() - began < seconds:
+            revision = await _change(client, INSTANCES + changes)
+            changes += 1
+            if changes % 40 == 0:  # The metric only covers the last minute.
+                stall_ms = max(stall_ms, await _longest_stall_ms(client, cluster))
+            await asyncio.sleep(began + changes / 2 - time.monotonic())
+        deadline = time.monotonic() + 60
+        while (
+            outdated := sum(q.index < revision for q in queries)
+        ) and time.monotonic() < deadline:
+            await asyncio.sleep(0.1)
+        for query in queries:
+            query.transport.close()
+        history = (await client.get("/api/v1/history?service=live&limit=100")).json()["changes"]
+        return Result(
+            changes,
+            sum(query.responses for query in queries),
+            outdated,
+            await _round(client) - first_round,
+            sum(change["kind"] != "up" for change in history),
+            max(stall_ms, await _longest_stall_ms(client, cluster)),
+        )
+
+
+def run(count: int, seconds: float) -> Result:
+    """Run ``count`` queries for ``seconds``, and then disconnect all of them at once."""
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    with our_cluster("raft") as cluster, asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(_measure(cluster, count, seconds))
+
+
+def main() -> None:
+    for name, value in run(10_000, 120)._asdict().items():
+        print(f"{name.replace('_', ' '):20}{value:12,.0f}")

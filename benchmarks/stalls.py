@@ -1,0 +1,148 @@
+"""Measure the longest event loop iteration that each operation causes, in CPU time.
+
+The server runs in this process, and the clients run in another thread, whose CPU time does not
+count. Each shape of catalog has ``COUNT`` instances. Only iterations above ``SHOWN_MS`` are listed.
+"""
+
+import asyncio
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain, islice
+
+from benchmarks.operations import ApiClients, Operations, contents
+from waypost._cli.serve.command import tune_gc
+from waypost._protocol import wire
+from waypost._protocol.commands import Command, PutKey, Register
+from waypost._protocol.frames import encode_frame
+from waypost._server.app import Server, new_event_loop
+from waypost._server.cluster.startup import NodeConfig
+from waypost._server.config import ServerConfig
+from waypost._server.registry.scheduler import scheduler
+from waypost.model import Instance, Query
+
+COUNT = 50_000
+SHOWN_MS = 25
+PIPELINED = 5_000
+"""The number of requests to send in one write, which is about as many as one read can return."""
+_QUERIES = """
+    /api/v1/services/ten?tag=http /api/v1/overview?tag=none /api/v1/history?service=ten&id=none
+    /v1/health/service/ten?passing&tag=http /v1/health/service/ten?filter=Service.Port==80
+    /v1/catalog/service/ten?node-meta=a:b /v1/catalog/services?filter=ServicePort==80
+    /v1/catalog/nodes?filter=Node!=big /v1/catalog/node/big /v1/health/node/big
+    /v1/agent/services?node=big /v1/agent/checks?node=big /v1/kv/?recurse /v1/kv/many/?keys
+    /nacos/v1/ns/instance/list?serviceName=ten /nacos/v1/ns/service/list?pageNo=1&pageSize=10
+    /prometheus/sd?tag=none /agents
+"""
+
+
+def one_service(count: int) -> Iterator[Command]:
+    """Yield commands that make ``ten``, the service that the clients read, very large."""
+    yield from contents(100)
+    for n in range(count):
+        yield Register(Instance("ten", f"i{n}", _host(n), 80, tags=("http",)))
+
+
+def many_services(count: int) -> Iterator[Command]:
+    """Yield commands that add a service and a key for each instance."""
+    yield from contents(100)
+    for n in range(count):
+        yield Register(Instance(f"many-{n}", "i", _host(n), 80, tags=("http",)))
+        yield PutKey(f"many/{n}", b"value")
+
+
+SHAPES = {"even": contents, "one-service": one_service, "many-services": many_services}
+
+
+def _host(number: int) -> str:
+    return f"127.{2 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
+
+
+def costly(clients: ApiClients, server: Server) -> Operations:
+    """Yield filtered queries, and requests that arrive in large numbers at once."""
+    for path in _QUERIES.split():
+        yield f"GET {path}", partial(clients.http, f"GET {path}")
+    filtered = wire.Resolve("ten", Query(tags=("http",)))
+    yield "native resolve with a filter", partial(clients.native, wire.RESOLVE, filtered)
+    hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
+    status = encode_frame(wire.STATUS, 2, wire.encode(None))
+    frames = hello + status * PIPELINED + encode_frame(wire.PING, 0x7F7F7F7F)
+    yield (
+        "pipelined native requests",
+        partial(_pipeline, server.native_address, frames, b"\x7f" * 4),
+    )
+    get = b"GET /v1/health/service/none HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    last = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    requests = get * PIPELINED + last
+    yield "pipelined HTTP requests", partial(_pipeline, server.http_address, requests, b"alive")
+
+
+def _pipeline(address: str, requests: bytes, end: bytes) -> None:
+    host, _, port = address.rpartition(":")
+    with socket.create_connection((host, int(port))) as connection:
+        connection.sendall(requests)
+        received = b""
+        while end not in received[-64:]:
+            chunk = connection.recv(1 << 20)
+            assert chunk, "The server closed the connection."
+            received = received[-64:] + chunk
+
+
+async def longest_stall_ms(operation: Callable[[], object]) -> float:
+    """Run an operation in a thread, and return the longest iteration of this thread's loop."""
+    slices = scheduler()
+    slices.reset_stalls()
+    done = asyncio.ensure_future(asyncio.to_thread(operation))
+    while not done.done():
+        slices.has_time()  # This makes the scheduler measure, even if the server does not use it.
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(0.005)
+    slices.has_time()
+    await asyncio.sleep(0)
+    await done
+    return slices.longest_stall_s * 1000
+
+
+async def stalls_ms(shape: str, count: int, only: str = "") -> dict[str, float]:
+    """Return the longest iteration of each operation whose name contains ``only``."""
+    server = Server(
+        ServerConfig(node=NodeConfig(), native_port=0, http_port=0, dns_port=0, xds_port=0)
+    )
+    await server.start()
+    try:
+        commands = chain(SHAPES[shape](count), [PutKey("many/first", b"value")])
+        while batch := list(islice(commands, 500)):
+            await server.registry.write(batch)
+        addresses = server.addresses["dns"], server.addresses["xds"]
+        clients = ApiClients(server.native_address, server.http_address, *addresses)
+        await asyncio.to_thread(clients.__enter__)
+        found: dict[str, float] = {}
+        for name, operation in chain(clients.short(), clients.long(), costly(clients, server)):
+            if only in name:
+                # A native connection that stays idle during long operations would be closed.
+                if name in ("native list", "native resolve with a filter"):
+                    clients.__exit__()
+                    await asyncio.to_thread(clients.__enter__)
+                found[name] = await longest_stall_ms(operation)
+        clients.__exit__()
+        return found
+    finally:
+        await server.stop()
+
+
+def main(*shapes: str) -> None:
+    tune_gc()
+    for shape in shapes or SHAPES:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            found = runner.run(stalls_ms(shape, COUNT))
+        print(
+            f"{shape}: {len(found)} operations, the longest iteration {max(found.values()):.0f} ms"
+        )
+        for name, stall_ms in found.items():
+            if stall_ms > SHOWN_MS:
+                print(f"  {stall_ms:6.0f} ms  {name}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
