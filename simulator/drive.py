@@ -46,6 +46,8 @@ class MemoryDrive:
         """The log including the ``pending`` writes. The oracle keeps it up to date."""
         self.pending: list[Write] = []
         self.snapshots: dict[Index, tuple[SnapshotMeta, bytes]] = {}
+        self.applied: Index = 0
+        """The applied index, which the next sync stores as the commit index."""
         self._choose = choose
 
     @property
@@ -60,7 +62,20 @@ class MemoryDrive:
         for write in batch:
             self.durable.apply(write)
         del self.pending[:count]
+        if not self.pending:
+            self._store_applied()
         return batch[-1].seq
+
+    def flush(self) -> None:
+        """Make all writes and the applied index durable, as a clean stop does."""
+        if self.pending:
+            self.sync(len(self.pending))
+        self._store_applied()
+
+    def _store_applied(self) -> None:
+        hard, commit = self.durable.hard, min(self.applied, self.durable.last)
+        if commit > hard.commit:
+            self.durable.hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
 
     def crash(self, under_way: int, *, power: bool) -> None:
         """Simulate a process crash, or a power loss if ``power`` is set.
@@ -69,6 +84,7 @@ class MemoryDrive:
         """
         self._crash_while_writing(self.pending[:under_way], power=power)
         self.pending.clear()
+        self.applied = 0
 
     def fail_sync(self, count: int) -> None:
         """Simulate a failed sync. This model needs no action, because a crash always follows."""
@@ -177,6 +193,17 @@ class WalDrive(MemoryDrive):
         self._disk.flip(name, offset, 1 << self._choose(8))
         self._is_rotten = True
         return f"a bit flipped in {name} at offset {offset}"
+
+    def flush(self) -> None:
+        """Make all writes and the applied index durable, as a clean stop does."""
+        super().flush()
+        assert self._wal is not None, "The log must be opened before it is written."
+        self._wal.sync_commit()
+
+    def _store_applied(self) -> None:
+        super()._store_applied()
+        assert self._wal is not None, "The log must be opened before it is written."
+        self._wal.mark(self.applied)
 
     def _put(self, batch: list[Write]) -> None:
         wal = self._wal

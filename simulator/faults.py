@@ -65,6 +65,8 @@ def inject(world: FaultTargets, fault: PlannedFault) -> None:
     match fault.kind:
         case "crash" | "kill" | "pause" | "stall" | "disk_error" | "full" | "rot" | "wipe":
             _inject_into_machine(world, fault, machine, until)
+        case "outage":
+            _stop_all(world, fault, machine)
         case "clock_jump" | "clock_stop":
             _inject_into_clock(world, fault, machine, until)
         case "transfer" | "switch" | "grow" | "shrink" | "swap" | "snapshot":
@@ -120,6 +122,17 @@ def _inject_into_machine(
             _start_later(world, machine, until)
         case _:
             world.marks.hit("fault skipped: quorum at risk")
+
+
+def _stop_all(world: FaultTargets, fault: PlannedFault, first: Machine) -> None:
+    """Stop, kill or power off every machine, and restart ``first`` without a majority."""
+    world.log_event(f"all machines go down for {fault.span // MS} ms, and {first.name} for half")
+    for machine in world.machines:
+        if (way := (fault.amount + machine.number) % 4) < 2:
+            machine.stop()
+        else:
+            machine.end(power=way == 2)
+        _start_later(world, machine, world.now + fault.span // (2 if machine is first else 1))
 
 
 def _inject_into_clock(

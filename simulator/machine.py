@@ -150,7 +150,18 @@ class Machine:
             snapshot_every=self._setting.snapshot_every,
         )
         self.settle()
+        if self.process is not None:
+            self._oracle.resumes(self.nid, self.process.applied)
         return True
+
+    def stop(self) -> None:
+        """Stop the process cleanly, so that it must resume with the state that it has applied."""
+        if self.process is not None:
+            self.drive.flush()
+            self._under_way = 0
+            self._oracle.synced(self.nid)
+            self._oracle.nodes[self.nid].served = self.process.applied
+            self.end(power=False)
 
     def end(self, *, power: bool) -> None:
         """Kill the process, simulating a power loss if ``power`` is set."""
@@ -305,6 +316,10 @@ class Machine:
         self._oracle.writes(process.history, write)
         self.drive.pending.append(write)
         self._sync_later()
+
+    def note_applied(self, index: Index) -> None:
+        """Store the applied index with a later sync."""
+        self.drive.applied = index
 
     def _sync_later(self) -> None:
         if self._under_way or not self.drive.wants_sync:

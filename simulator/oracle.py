@@ -14,6 +14,7 @@ docs/simulation.md). It also checks these invariants, modeled on openraft's fuzz
     immutable    No node truncates a committed entry.
     monotone     Promises, commit indexes, applied indexes and epochs never decrease.
     fresh        No node reports its state as fresher than it is.
+    restart      A node resumes with at least the state that it had at its last clean stop.
     state        Identical logs produce identical effects and states (see ``effects``).
 
 Header checksums are chained, so comparing one checksum compares two whole logs.
@@ -54,6 +55,8 @@ class NodeHistory(msgspec.Struct):
     """The highest ballot that was durably promised."""
     has_lost: bool = False
     """True if the node's disk has lost data, so that its promises cannot be checked."""
+    served: Index = 0
+    """The index that the node had applied when it last stopped cleanly."""
 
 
 class Oracle:
@@ -98,6 +101,14 @@ class Oracle:
             if entry.frame and entry.index not in durable.faulty:
                 self._match(nid, entry)
         return ProcessHistory(nid, applied, applied, applied, 0, {})
+
+    def resumes(self, nid: Nid, applied: Index) -> None:
+        """Check the state that a restarted node serves before any peer has contacted it."""
+        known = self.nodes[nid]
+        if applied < known.served and not known.has_lost:
+            raise Violation(
+                "restart", f"Node {nid} stopped at entry {known.served} but resumed at {applied}."
+            )
 
     def lost(self, nid: Nid) -> None:
         """Record that a node's disk has lost durable data."""

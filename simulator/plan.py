@@ -24,6 +24,7 @@ LEADER: Final = -1
 FaultKind = Literal[
     "crash",  # Power loss, which may drop unsynced writes. The machine restarts after `span`.
     "kill",  # The process is killed, but the machine stays up.
+    "outage",  # All machines go down. One restarts alone halfway through `span`.
     "pause",  # The process freezes while its inbox fills, as with SIGSTOP or a long GC pause.
     "isolate",  # The machine can neither send nor receive.
     "drop_inbound",  # The machine can send but not receive.
@@ -53,6 +54,7 @@ FaultKind = Literal[
 _WEIGHTS: Final[dict[FaultKind, int]] = {
     "crash": 10,
     "kill": 6,
+    "outage": 3,
     "pause": 6,
     "isolate": 8,
     "drop_inbound": 3,

@@ -81,6 +81,10 @@ class ProcessEnvironment(Protocol):
         """Submit a write to the disk."""
         ...
 
+    def note_applied(self, index: Index) -> None:
+        """Store the applied index with a later sync."""
+        ...
+
     def reply(self, reply: Reply) -> None:
         """Send a response to a client."""
         ...
@@ -296,6 +300,10 @@ class Process:
     def write(self, write: Write) -> None:
         """Submit a write to the disk."""
         self._environment.submit(write)
+
+    def note_applied(self, index: Index) -> None:
+        """Store the applied index with a later sync."""
+        self._environment.note_applied(index)
 
     def send_snapshot(self, nid: Nid, index: Index) -> None:
         """Send the newest snapshot."""

@@ -85,6 +85,9 @@ class World:
     def write(self, write: Write) -> None:
         self.happened.append(f"write {write.seq}")
 
+    def note_applied(self, index: Index) -> None:
+        assert index == self.driver.applied
+
     def send_snapshot(self, nid: int, index: Index) -> None:
         self.happened.append(f"send snapshot {index}")
 

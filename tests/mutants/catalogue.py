@@ -695,6 +695,23 @@ MUTANTS: tuple[Mutant, ...] = (
         "is_own = True",
         ("simulate",),
     ),
+    # Restarts
+    Mutant(
+        "D7",
+        "the-applied-index-is-not-stored",
+        "waypost._consensus.driver",
+        "self._environment.note_applied(self.applied)",
+        "pass",
+        ("simulate",),
+    ),
+    Mutant(
+        "50",
+        "a-restored-follower-does-not-notice-its-loss",
+        _C + "roles",
+        "<= message.acked and not self._is_damaged:",
+        "< 0:",
+        ("scripts",),
+    ),
     # Watches
     Mutant(
         "W1",

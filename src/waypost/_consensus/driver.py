@@ -58,6 +58,14 @@ class Environment(Protocol):
         """Start a disk write, and call ``Member.persisted`` once the write is durable."""
         ...
 
+    def note_applied(self, index: Index) -> None:
+        """Store ``index`` as the commit index, after the writes that were started so far.
+
+        A node that restarts without a quorum applies its log only up to the stored commit index.
+        Nothing waits for this record, so it needs no sync of its own.
+        """
+        ...
+
     def send_snapshot(self, nid: Nid, index: Index) -> None:
         """Send the latest snapshot to another node, then call ``Member.snapshot_sent``."""
         ...
@@ -218,6 +226,7 @@ class Driver:
                 self._environment.not_applied(error)
                 return
             self.member.applied(self._now, self.applied)
+            self._environment.note_applied(self.applied)
         for request_id, index in step.reads:
             assert index <= self.applied, "A read index must not exceed the applied index."
             self._machine.caught_up(request_id)

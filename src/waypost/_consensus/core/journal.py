@@ -17,12 +17,6 @@ from waypost._consensus.core.contract import HardState, Message, Seq, SnapshotMe
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
-_COMMITS_PER_NOTE = 1024
-"""The number of entries by which the commit index on disk may lag behind the one in memory.
-
-The commit index is stored only to speed up a restart, so infrequent writes are sufficient.
-"""
-
 
 class Journal:
     """Tracks which changes to a member's log and hard state are pending, in flight or durable."""
@@ -32,7 +26,6 @@ class Journal:
         "_held",
         "_is_restarted",
         "_log",
-        "_noted_commit",
         "_pending",
         "_snap",
         "_truncate",
@@ -60,7 +53,6 @@ class Journal:
         """The sequence number of the write that contains the latest hard state."""
         self.durable: Index = log.last
         self._written: Index = log.last  # The last index submitted to the disk.
-        self._noted_commit = hard.commit
         self._truncate: Index | None = None
         self._snap: SnapshotMeta | None = None
         self._is_restarted = False  # True if _snap replaces the whole log.
@@ -173,9 +165,8 @@ class Journal:
         last = self._written if self._is_restarted else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
         hard = None
-        if self._hard_state_is_due or commit - self._noted_commit >= _COMMITS_PER_NOTE:
-            self._noted_commit = commit = min(commit, last)
-            hard = HardState(self.promised, self.accepted, commit, self.suspect)
+        if self._hard_state_is_due:
+            hard = HardState(self.promised, self.accepted, min(commit, last), self.suspect)
         write = Write(seq, hard, self._truncate, entries, self._snap)
         self._written = last
         self._pending.append((seq, last, now))

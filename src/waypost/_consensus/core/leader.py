@@ -133,7 +133,7 @@ class Leader:
         refused = peer.next
         peer.probe(min(refused - 1, meeting + 1))
         # If ``peer.next`` did not decrease, the peer has rejected entries that it acknowledged
-        # earlier. This happens while a peer repairs a damaged log. Wait for the next heartbeat
+        # earlier. This happens while a peer recovers lost entries. Wait for the next heartbeat
         # instead of retrying in a tight loop.
         peer.is_paused = peer.next >= refused
         return peer.match > match
@@ -333,6 +333,7 @@ class Leader:
                     self._was_connected,
                     state.now - rounds.confirmed_at if knows_time else 0,
                     peer.echo if knows_time else 0,
+                    peer.match,
                 ),
             )
         )

@@ -94,6 +94,11 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
     The follower uses this timestamp and ``age`` to calculate how stale the local state may be.
     """
+    acked: Index = 0
+    """The highest index that this follower has acknowledged in this ballot.
+
+    A follower that lacks any entry up to this index has lost data.
+    """
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):

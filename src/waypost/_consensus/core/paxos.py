@@ -133,7 +133,7 @@ class PaxosCore(ReplicatedCore):
         follower.is_synchronised = state.journal.accepted == message.ballot
         self._note_leader_contact(follower, message)
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
-            follower.reject(message.prev, message.prev_ballot)
+            self._reject(follower, message)
             return
         follower.accept(merge(state, message.prev, message.frames))
         if not follower.is_synchronised and follower.verified >= message.base:

@@ -88,7 +88,7 @@ class RaftCore(ReplicatedCore):
         # 2. Reply false if log doesn't contain an entry at prevLogIndex whose term matches
         #    prevLogTerm. Committed entries always match, even if they have been compacted.
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
-            follower.reject(message.prev, message.prev_ballot)
+            self._reject(follower, message)
             return
         # 3. If an existing entry conflicts with a new one, delete the existing entry and all that
         #    follow it.  4. Append any new entries not already in the log.

@@ -365,6 +365,20 @@ class Roles(ABC):
             soon = state.now + int(state.random() * state.settings.heartbeat)
             self._election_at = min(self._election_at, soon)
 
+    def _reject(self, follower: Follower, message: Append) -> None:
+        """Reject an append that does not match the log, and start a recovery if data was lost.
+
+        A disk that was restored from an old image looks intact. The only evidence of the loss is
+        that the leader has acknowledgments for entries that the log lacks. Such a disk may also
+        have lost promises, so fetching the entries again is not enough.
+        """
+        state = self._state
+        if min(message.prev, state.log.last + 1) <= message.acked and not self._is_damaged:
+            state.journal.distrust()
+            self._repair = DiskRepair(state)
+            self._status_is_due = True
+        follower.reject(message.prev, message.prev_ballot)
+
     def _step_down(self, *, soon: bool) -> None:
         """Step down as leader.
 

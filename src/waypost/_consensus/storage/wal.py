@@ -12,10 +12,11 @@ concurrently on another thread. After ``StorageFailed``, all operations are reje
 must exit.
 """
 
+import contextlib
 import os
 from collections.abc import Callable, Sequence
 
-from waypost._consensus.core.contract import NO_SNAPSHOT, Boot, Nid, Seq, SnapshotMeta, Write
+from waypost._consensus.core.contract import NO_SNAPSHOT, Boot, HardState, Nid, Seq, SnapshotMeta, Write
 from waypost._consensus.core.entry import Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
@@ -35,6 +36,7 @@ from waypost._consensus.storage.restart import (
     recover_directory,
 )
 from waypost._consensus.storage.segments import LogPosition, Segments
+from waypost.errors import ReadOnly
 
 SEGMENT_BYTES = 16 << 20
 """The size of a segment file.
@@ -65,6 +67,7 @@ class Wal:
         self._left = found.boot.left
         self._durable_mark: Index = log.mark.index
         self._durable_seq: Seq = 0
+        self._is_commit_synced = True
 
     @classmethod
     def open(
@@ -117,11 +120,14 @@ class Wal:
         """True if the active segment is half full and the next segment is not prepared yet."""
         return self._segments.needs_spare
 
-    def write(self, writes: Sequence[Write]) -> Seq:
+    def write(self, writes: Sequence[Write], applied: Index = 0) -> Seq:
         """Append ``writes`` as one batch, and return the last durable sequence number.
 
         The batch is synced to disk if any of the writes requires it. If a new segment is needed but
         the disk is full, raise ``ReadOnly`` without writing anything.
+
+        The batch also raises the stored commit index to ``applied``. Every write that was issued
+        before that entry was applied must be in this batch or an earlier one.
         """
         segments = self._segments
         segments.check()
@@ -161,6 +167,9 @@ class Wal:
                 hard = write.hard
                 frames.append(encode_hard_state(hard))
             sync = sync or write.sync
+        if (commit := min(applied, last)) > hard.commit:
+            hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
+            frames.append(encode_hard_state(hard))
 
         batch = StoredBatch(frames, sum(map(len, frames)), last, len(frames) - entries)
         try:
@@ -178,21 +187,38 @@ class Wal:
         if sync:
             self._durable_seq = writes[-1].seq
             self._durable_mark = mark.index
+            self._is_commit_synced = True
         return self._durable_seq
 
-    def mark(self) -> None:
-        """Append an empty batch whose header records that all earlier batches are durable.
+    def mark(self, applied: Index = 0) -> None:
+        """Append a batch without entries that records the commit index and the durable offset.
 
         Call this when the log is idle. Without this record, recovery could mistake corruption in
-        the last batch for an interrupted write and discard the batch.
+        the last batch for an interrupted write and discard the batch. The batch is not synced.
         """
         segments = self._segments
         segments.check()
-        if segments.needs_mark:
+        if min(applied, self._last) > self._hard.commit:
+            with contextlib.suppress(ReadOnly):
+                self.write((), applied)
+                self._is_commit_synced = False
+        elif segments.needs_mark:
             try:
                 segments.append(StoredBatch([], 0, self._last, 0))
             except OSError as error:
                 raise segments.failed(f"writing {segments.name}", error) from error
+
+    def sync_commit(self) -> None:
+        """Make the commit index that ``mark`` recorded durable, unless a later write has."""
+        segments = self._segments
+        segments.check()
+        if not self._is_commit_synced:
+            try:
+                segments.sync()
+            except OSError as error:
+                raise segments.failed(f"writing {segments.name}", error) from error
+            self._is_commit_synced = True
+            self.mark()
 
     def prepare(self) -> None:
         """Preallocate the next segment. Raise ``ReadOnly`` if the disk is full."""

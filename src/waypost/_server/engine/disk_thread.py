@@ -19,10 +19,16 @@ from waypost._consensus.core.contract import Write
 from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly
 
-_MARK_AFTER_SECONDS: Final = 0.05
-"""How long the log must be idle before ``Wal.mark`` records that all writes are durable.
+_MARK_AFTER_SECONDS: Final = 0.005
+"""How long the log must be idle before ``Wal.mark`` records the commit index.
 
-A busy log does not need this extra record, because each new batch carries the same information.
+A busy log does not need this extra record, because each new batch carries the same information. A
+killed node may forget the commits of this period, so it is barely longer than a commit takes.
+"""
+_SYNC_AFTER_SECONDS: Final = 1.0
+"""How long the log must be idle before the recorded commit index is synced.
+
+A write that arrives during this sync has to wait for it, so a log that is in use never does it.
 """
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
 """The interval between attempts to write while the disk is full.
@@ -52,6 +58,8 @@ class DiskThread:
         self._on_space = on_space
         self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
         self._has_space = True
+        self._applied = 0
+        self._is_idle = False
         self._preparing: threading.Thread | None = None
         self.syncs = 0
         self.on_synced: Callable[[float], None] = lambda _: None
@@ -67,6 +75,13 @@ class DiskThread:
         When the write is durable, the ``on_durable`` callback is called on the event loop.
         """
         self._queue.put(write)
+
+    def note_applied(self, index: int) -> None:
+        """Record ``index`` as the commit index with the next write, or soon if there is none."""
+        self._applied = index
+        if self._is_idle:
+            self._is_idle = False
+            self._queue.put(lambda: None)
 
     async def run(self, job: _Job) -> None:
         """Run ``job`` on the disk thread after all queued items, and wait for it to finish."""
@@ -97,40 +112,52 @@ class DiskThread:
             self._call(self._stopped.set)
 
     def _work(self) -> None:
-        is_marked = True
-        held_back: list[Write] = []
+        writes: list[Write] = []
+        timeout: float | None = _MARK_AFTER_SECONDS
         while True:
-            items = self._take(self._wait_timeout(is_marked))
-            if not items:
-                if not is_marked:
-                    self._wal.mark()
-                    is_marked = True
-                self._prepare()
-            writes = held_back + [item for item in items if isinstance(item, Write)]
-            if writes and self._write(writes):
-                is_marked = False
-                held_back = []
+            items, applied = self._take(timeout)
+            writes += [item for item in items if isinstance(item, Write)]
+            if not writes:
+                timeout = self._rest(applied, waited=0 if items else timeout or 0)
+            elif self._write(writes, applied):
+                writes, timeout = [], _MARK_AFTER_SECONDS
             else:
-                held_back = writes
+                timeout = _SPACE_CHECK_INTERVAL_S
             for item in items:
                 if item is not None and not isinstance(item, Write):
                     item()
             if any(item is None for item in items):
+                self._wal.mark(0 if writes else applied)
+                self._wal.sync_commit()
                 return
+            self._prepare()
 
-    def _take(self, timeout: float | None) -> list[Write | _Job | None]:
-        """Wait up to ``timeout`` seconds for an item, then remove and return all queued items."""
+    def _take(self, timeout: float | None) -> tuple[list[Write | _Job | None], int]:
+        """Wait up to ``timeout`` seconds, and return all queued items and the applied index."""
         items: list[Write | _Job | None] = []
         with contextlib.suppress(Empty):
             items.append(self._queue.get(timeout=timeout))
+        self._is_idle = not (items and isinstance(items[0], Write))
+        # Read the index before draining the queue. Otherwise, it could refer to an entry whose
+        # write is still queued, and mark the entry that this write replaces as committed.
+        applied = self._applied
+        with contextlib.suppress(Empty):
             while True:
                 items.append(self._queue.get_nowait())
-        return items
+        return items, applied
 
-    def _write(self, writes: list[Write]) -> bool:
+    def _rest(self, applied: int, *, waited: float) -> float | None:
+        """Record the commit index of an idle log, and return how long to wait for more work."""
+        self._wal.mark(applied)
+        if waited < _SYNC_AFTER_SECONDS and self._has_space:
+            return _SYNC_AFTER_SECONDS
+        self._wal.sync_commit()
+        return _SPACE_CHECK_INTERVAL_S if self._needs_segment else None
+
+    def _write(self, writes: list[Write], applied: int) -> bool:
         begun = time.perf_counter()
         try:
-            durable = self._wal.write(writes)
+            durable = self._wal.write(writes, applied)
         except ReadOnly:
             # The disk is full, and nothing was written. The consensus core expects every write to
             # succeed eventually, so the caller retries these writes when space is available.
@@ -140,17 +167,16 @@ class DiskThread:
         self.seconds += seconds
         self.syncs += 1
         self._call(self._on_durable, durable, len(writes))
-        self._prepare()
         return True
 
-    def _wait_timeout(self, is_marked: bool) -> float | None:
-        if not is_marked:
-            return _MARK_AFTER_SECONDS
-        return None if self._has_space else _SPACE_CHECK_INTERVAL_S
+    @property
+    def _needs_segment(self) -> bool:
+        # Only a prepared segment shows that a full disk has space again.
+        return self._wal.needs_segment or not self._has_space
 
     def _prepare(self) -> None:
         """Preallocate the next log segment on a separate thread, so that writes are not delayed."""
-        if self._wal.needs_segment and (self._preparing is None or not self._preparing.is_alive()):
+        if self._needs_segment and (self._preparing is None or not self._preparing.is_alive()):
             self._preparing = threading.Thread(
                 target=self._reserve, name="waypost-segment", daemon=True
             )

@@ -34,6 +34,11 @@ FRESHNESS_CACHE_NS: Final = 1_000_000
 
 Computing the value requires building the member's status, which is too slow to do for every read.
 """
+RECOVERING: Final = (
+    "This node's disk has lost data or was restored from an old copy, so the node does not vote. "
+    "It recovers by itself once it reaches every other member and a leader. Start any member "
+    "that is down."
+)
 MEMBER: Final = "member"
 """The role that every node reports when the log is stored in etcd, where there is no leader."""
 
@@ -199,6 +204,8 @@ class MemberEngine:
         if not self._writable:
             message = "The disk is full or failing, so this node is read-only. Free up some space."
             yield NodeProblem("DiskFull", "critical", message)
+        if self._driver.status.role == "recovering":
+            yield NodeProblem("MemberBehind", "critical", RECOVERING, self._name)
         if self._external is not None:
             yield from self._external.problems()
         yield from self._snapshots.problems()
@@ -365,6 +372,11 @@ class MemberEngine:
             self._writes_under_way += 1
             self._disk.submit(write)
 
+    def note_applied(self, index: int) -> None:
+        # The local engine treats every entry on its disk as committed, so it needs no record.
+        if self._disk is not None and self._driver.status.epoch.engine != "local":
+            self._disk.note_applied(index)
+
     def _on_durable(self, seq: int, writes: int) -> None:
         if self._failure is not None:
             return  # All pending requests were already rejected when the node failed.
@@ -393,6 +405,10 @@ class MemberEngine:
         if self._external_logs is not None:
             self._external_logs.moved(status)
         self.trace.moved(status)
+        if status.role == "recovering" != self._driver.status.role:
+            log.error("%s", RECOVERING)
+        elif self._driver.status.role == "recovering" != status.role:
+            log.warning("This node has recovered its lost data from the other members.")
         _log_role_change(self._driver.status, status, all_append=self._external is not None)
         self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
 
