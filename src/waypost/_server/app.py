@@ -37,6 +37,7 @@ from waypost._server.probes.probe import Probes
 from waypost._server.probes.runner import CheckRunner
 from waypost._server.probes.script_probe import Scripts
 from waypost._server.registry.diagnostics.monitor import Monitor
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.securing import wait_until_secured
@@ -59,6 +60,17 @@ CHECK_EVERY_S: Final = 0.01
 """How often a starting node checks whether it has caught up with its peers.
 
 A longer interval would slow down every startup.
+"""
+LOOK_NS: Final = 1_000_000_000
+"""How long a restarted node looks for a leader before it serves the state from its disk.
+
+Most clients cannot tell that this state is older than the state that another node gave them. The
+wait covers connecting to the peers and one election.
+"""
+CATCH_UP_NS: Final = 5_000_000_000
+"""How long a restarted node that has found a leader may catch up before it serves its state.
+
+The limit lets a node that cannot catch up report its status.
 """
 WARN_EVERY_NS: Final = 5_000_000_000
 """How often a starting node logs that it is still waiting for its peers.
@@ -251,9 +263,13 @@ class Server:
         self.node.problems.watch(self._securing, "task that opens the TLS ports")
 
     async def _wait_for_peers(self) -> None:
-        """Wait until the node has data or has confirmed that the registry is empty."""
-        waiting_since = self._clock()
-        while self.node.is_blank:
+        """Wait until the node has caught up, or has data and cannot catch up soon."""
+        node = self.node
+        started_ns = waiting_since = self._clock()
+        while node.is_blank or (
+            node.age_ms == AGE_UNKNOWN_MS
+            and self._clock() - started_ns < (CATCH_UP_NS if node.engine.status.leader else LOOK_NS)
+        ):
             if self._clock() - waiting_since > WARN_EVERY_NS:
                 waiting_since = self._clock()
                 log.warning("Waiting for the other nodes: %s", self.node.unready_reason)

@@ -270,7 +270,7 @@ def test_half_made_segments_are_removed() -> None:
 
     opened(disk)
 
-    assert [name[-4:] for name in disk.names()] == [".log"]
+    assert [name[-4:] for name in disk.names() if name.startswith("wal-")] == [".log"]
 
 
 def test_files_of_others_are_left_alone() -> None:
@@ -317,3 +317,39 @@ def test_the_log_of_a_large_segment_is_copied_in_several_batches(
 
     for _ in range(2):
         assert frames(opened(disk, segment_bytes=16 << 20)[1]) == scribe.states[-1].frames
+
+
+@pytest.mark.parametrize("batches", [1, 12])
+def test_missing_newest_segment_is_reported(batches: int) -> None:
+    disk, _, _ = written(batches)
+    newest = segments(disk)[-1]
+    disk.unlink(newest)
+
+    with pytest.raises(CorruptData, match=f"missing .{newest}"):
+        opened(disk)
+    opened(disk, accept_data_loss=True)
+    assert not opened(disk)[0].notes
+
+
+@pytest.mark.parametrize(("size", "is_lost"), [(1500, True), (2048, True), (3584, False)])
+def test_truncated_segment_is_not_mistaken_for_a_torn_write(size: int, is_lost: bool) -> None:
+    disk, _, _ = written(1)
+    (name,) = segments(disk)
+    data = disk.peek(name)[:size]
+    disk.unlink(name)
+    disk.write(disk.create(name, 0), [data], 0)
+
+    assert opened(disk, has_peers=True)[1].suspect == is_lost
+
+
+def test_applied_index_is_stored_by_writes_and_by_idle_marks() -> None:
+    disk, scribe, wal = written(2, 10)
+
+    wal.write([scribe.append(b"c")], applied=2)
+    wal, boot = opened(disk)
+    assert boot.hard.commit == 2
+
+    wal.mark(applied=9)
+    wal.sync_commit()
+    disk.crash(lambda _: 1)  # Lose every sector that was not synced.
+    assert opened(disk)[1].hard.commit == 3

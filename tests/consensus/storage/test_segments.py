@@ -133,6 +133,10 @@ def test_a_failure_while_a_segment_gets_its_name_ends_the_log(operation: str) ->
         wal.write([scribe.append(payload(9000, 1))])
 
 
+def log_files(disk: SimDisk) -> list[str]:
+    return [name for name in disk.names() if name.startswith("wal-")]
+
+
 def filled(disk: SimDisk) -> None:
     disk.capacity = disk.used
 
@@ -145,10 +149,10 @@ def test_a_full_disk_shows_while_the_next_segment_is_prepared() -> None:
     with pytest.raises(ReadOnly, match=r"no room for a log segment of 8192 bytes\. Free some"):
         wal.prepare()
 
-    assert disk.names() == segments(disk)
+    assert log_files(disk) == segments(disk)
     disk.capacity = None
     wal.prepare()
-    assert len(disk.names()) == 2
+    assert len(log_files(disk)) == 2
 
 
 def test_on_a_full_disk_everything_that_is_reserved_is_still_written() -> None:
@@ -213,18 +217,53 @@ def test_a_node_with_a_nearly_full_disk_still_starts() -> None:
 
     assert State(boot.entries, boot.hard) == scribe.states[-1]
     with pytest.raises(ReadOnly):
-        for number in range(200):
+        for number in range(2000):
             disk.capacity = disk.used
             wal.write([scribe.append(payload(900, number))])
 
 
-def test_a_node_with_no_space_at_all_says_so_at_start() -> None:
-    disk = SimDisk()
-    opened(disk, segment_bytes=1 << 20)
+def test_a_new_log_on_a_full_disk_is_refused() -> None:
+    with pytest.raises(ReadOnly, match="Free some space"):
+        opened(SimDisk(capacity=0))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_log_continues_in_its_segment_on_a_full_disk(seed: int) -> None:
+    disk, scribe = SimDisk(), Scribe()
+    wal, _ = opened(disk)
+    wal.write([scribe.append(b"a", hard=True)])
+    disk.fail("sync")
+    with pytest.raises(StorageFailed):
+        wal.write([scribe.append(payload(900, 1))])
+    disk.kill()
     filled(disk)
 
-    with pytest.raises(ReadOnly, match="Free some space"):
-        opened(disk, segment_bytes=1 << 20)
+    wal, boot = opened(disk)
+    scribe.restart(boot)
+    wal.write([scribe.append(b"c")])
+    disk.crash(random.Random(seed).randrange)
+
+    assert len(scribe.log) == 3
+    assert read_back_of_full(disk) == scribe.states[-1]
+
+
+def test_log_that_cannot_be_continued_is_read_only_until_there_is_space() -> None:
+    disk, scribe = SimDisk(), Scribe()
+    wal, _ = opened(disk)
+    wal.write([scribe.append(b"a", hard=True)])
+    disk.damage(segments(disk)[-1], 4096, b"the rest of a torn write")
+    filled(disk)
+
+    wal, boot = opened(disk)
+    assert State(boot.entries, boot.hard) == scribe.states[-1]
+    write = scribe.append(b"b")
+    with pytest.raises(ReadOnly):
+        wal.write([write])
+
+    disk.capacity = None
+    wal.prepare()
+    wal.write([write])
+    assert read_back(disk) == scribe.states[-1]
 
 
 def test_the_next_segment_is_prepared_on_another_thread_while_writes_go_on() -> None:
@@ -247,7 +286,7 @@ def test_the_next_segment_is_prepared_on_another_thread_while_writes_go_on() -> 
     go_on.set()
     thread.join()
 
-    assert len(disk.names()) == 2
+    assert len(log_files(disk)) == 2
     assert read_back(disk).frames == scribe.states[-1].frames
 
 
@@ -259,6 +298,6 @@ def test_a_full_disk_shows_also_where_reserving_did_not_help() -> None:
     with pytest.raises(ReadOnly):
         wal.prepare()
 
-    assert disk.names() == segments(disk)
+    assert log_files(disk) == segments(disk)
     wal.prepare()
-    assert len(disk.names()) == 2
+    assert len(log_files(disk)) == 2

@@ -3,11 +3,13 @@
 import asyncio
 import random
 import time
+from collections.abc import Callable
 
 import msgspec
 import pytest
 
 from simulator.simdisk import SimDisk
+from waypost._protocol.commands import Attach, Expire, PutKey, Register
 from waypost._protocol.wire import Resolve
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots
@@ -153,8 +155,6 @@ async def test_a_core_that_breaks_a_rule_of_its_own_ends_the_node() -> None:
 
 async def test_on_a_full_disk_reads_go_on_writes_are_refused_and_space_brings_them_back() -> None:
     def wide(world: World) -> list:  # type: ignore[type-arg]
-        from waypost._protocol.commands import Register
-
         meta = {f"key-{n}": "x" * 500 for n in range(60)}
         version = str(world.node.revision)
         return [
@@ -298,3 +298,52 @@ async def test_slowly_growing_log_is_truncated_after_a_while(
 
     assert snapshots.is_due
     await world.node.stop()
+
+
+async def fill_disk(world: World) -> None:
+    """Fill the disk, and write until the node has noticed."""
+    world.disk.capacity = world.disk.used
+    with pytest.raises(ReadOnly):
+        async with asyncio.timeout(20):
+            while True:
+                await world.registry.write([PutKey("ballast", b"x" * (256 << 10))])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None:
+    world = World(SimDisk())
+    await world.open()
+    for name in ("stays", "crashes"):
+        instance = Instance("orders", name, "127.0.0.1", 80, version="1")
+        await world.registry.write([Attach(name, "a", 60_000, 1_000), Register(instance, name)])
+    await fill_disk(world)
+    if restarts:
+        await world.node.stop()
+        await world.open()
+        await until(lambda: not world.registry.is_ready()[0])
+
+    session = world.node.catalog.sessions.find("crashes")
+    assert session is not None
+    refused, *others = await asyncio.gather(
+        world.register(1),
+        world.registry.write([Expire("crashes", session.attachment, "lease expired")]),
+        world.registry.write([Attach("stays", "a", 60_000, 1_000)]),
+        return_exceptions=True,
+    )
+    assert isinstance(refused, ReadOnly)
+    assert not any(isinstance(outcome, Exception) for outcome in others)
+    assert await world.state() == {"stays": "1"}
+
+    world.disk.capacity = None
+    await until(lambda: world.registry.is_ready()[0])
+    await world.register(1)
+    await world.node.stop()
+    await world.open()
+    assert await world.state() == {"stays": "1", "o-1": "1"}
+    await world.node.stop()
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.005)

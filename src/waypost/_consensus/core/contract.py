@@ -351,10 +351,11 @@ class Core(Protocol):
         """Report the result of a transfer requested by ``Ready.send_snapshot``."""
         ...
 
-    def set_disk_space(self, ok: bool) -> None:
+    def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Report whether the disk has free space.
 
-        The core rejects proposals while the disk is full.
+        The core rejects proposals while the disk is full, unless ``has_reserve`` states that they
+        fit in space that the log has already allocated.
         """
         ...
 

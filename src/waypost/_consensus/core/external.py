@@ -370,12 +370,12 @@ class ExternalCore:
         """
         self._see(now)
 
-    def set_disk_space(self, ok: bool) -> None:
+    def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Record whether the disk has free space.
 
         While the disk is full, this core rejects new proposals but still stores committed entries.
         """
-        self._has_space = ok
+        self._has_space = ok or has_reserve
 
     def ready(self) -> Ready | None:
         """Return the pending work for the driver, or None if there is none."""

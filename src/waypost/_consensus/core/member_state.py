@@ -35,6 +35,7 @@ class MemberState:
         "election_timeout",
         "epoch",
         "freshness",
+        "has_reserve",
         "has_space",
         "journal",
         "log",
@@ -99,6 +100,7 @@ class MemberState:
         self.seen = self.journal.promised
         """The highest ballot that this node has seen. A new election must use a higher ballot."""
         self.has_space = True
+        self.has_reserve = False
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
         self.outbox: list[tuple[Nid, Message]] = []

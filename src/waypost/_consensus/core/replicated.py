@@ -126,7 +126,7 @@ class ReplicatedCore(Roles):
             proposals.refuse(request_id, leader.target)
         elif (
             state.log.seal
-            or not state.has_space
+            or not (state.has_space or state.has_reserve)
             or (
                 proposals.uncommitted_bytes
                 and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
@@ -220,15 +220,15 @@ class ReplicatedCore(Roles):
         if self._leader is not None:
             self._leader.snapshot_sent(to, index, ok=ok)
 
-    def set_disk_space(self, ok: bool) -> None:
+    def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Record whether the disk has free space.
 
         A leader with a full disk rejects proposals and tries to transfer leadership to another
         member.
         """
-        self._state.has_space = ok
-        if self._leader is not None:
+        if self._leader is not None and ok != self._state.has_space:
             self._leader.retry_space = 0
+        self._state.has_space, self._state.has_reserve = ok, has_reserve
 
     # Recovery
 

@@ -242,12 +242,12 @@ class SoloCore:
         """Raise ``AssertionError``, because this core never requests a snapshot transfer."""
         raise AssertionError(f"Snapshot {index} for node {to} was never requested ({ok=}, {now=}).")
 
-    def set_disk_space(self, ok: bool) -> None:
+    def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
         """Record whether the disk has free space.
 
         While the disk is full, new proposals are rejected, but pending proposals still complete.
         """
-        self._has_space = ok
+        self._has_space = ok or has_reserve
 
     def ready(self) -> Ready | None:
         """Return the pending write and results, or None if there are none."""

@@ -258,11 +258,11 @@ class Member:
         if self._log.core is not None:
             self._log.core.transfer(now, to)
 
-    def set_disk_space(self, ok: bool) -> None:
-        """Report whether the disk has free space. Proposals are rejected while the disk is full."""
+    def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
+        """Report whether the disk has free space. See ``Core.set_disk_space``."""
         self._log.has_space = ok
         if self._log.core is not None:
-            self._log.core.set_disk_space(ok)
+            self._log.core.set_disk_space(ok, has_reserve=has_reserve)
 
     # Notifications from the driver
 

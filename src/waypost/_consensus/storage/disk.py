@@ -28,6 +28,8 @@ File = int
 """The handle of an open file."""
 
 LOCK_NAME = "lock"
+NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
+"""The errors of a file system that is out of space or inodes, or that is mounted read-only."""
 _BUFFERS_MAX = 1024  # The buffer limit of one pwritev call (IOV_MAX on Linux and macOS).
 _ZEROS = bytes(1 << 20)
 _RESERVE = 16
@@ -144,8 +146,7 @@ class RealDisk:
 
     def open(self, name: str) -> File:
         """Open a file and evict its cached pages, so that reads come from the device."""
-        flags = os.O_RDWR | os.O_CLOEXEC
-        file = self._with_a_file(lambda: os.open(name, flags, dir_fd=self._dir))
+        file = self._with_a_file(lambda: _open(name, os.O_RDWR, self._dir))
         if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
         return file
@@ -193,6 +194,15 @@ class RealDisk:
         os.fsync(self._dir)
 
 
+def discard(disk: Disk, name: str) -> None:
+    """Delete a file that is no longer needed, unless the file system cannot be changed."""
+    try:
+        disk.unlink(name)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+
+
 def read_at(file: File, offset: int, size: int) -> bytes:
     """Read ``size`` bytes at ``offset``, retrying short reads until the file ends."""
     parts: list[bytes] = []
@@ -217,9 +227,19 @@ def _reserve(file: File, size: int) -> None:
         os.pwrite(file, _ZEROS[: size - offset], offset)
 
 
+def _open(name: str, flags: int, directory: File) -> File:
+    """Open a file with ``flags``, or only for reading if it cannot be written."""
+    try:
+        return os.open(name, flags | os.O_CLOEXEC, 0o600, dir_fd=directory)
+    except OSError as error:
+        if error.errno not in (*NO_ROOM, errno.EACCES):
+            raise
+        return os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory)
+
+
 def _lock(root: str, directory: File) -> File:
     """Lock the directory. Raise ``Invalid`` if another process holds the lock."""
-    file = os.open(LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
+    file = _open(LOCK_NAME, os.O_RDWR | os.O_CREAT, directory)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -233,6 +253,6 @@ def _lock(root: str, directory: File) -> File:
     except BaseException:
         os.close(file)
         raise
-    os.ftruncate(file, 0)
-    os.pwrite(file, f"{os.getpid()}\n".encode(), 0)
+    with contextlib.suppress(OSError):  # The process id only improves the message above.
+        os.ftruncate(file, os.pwrite(file, f"{os.getpid()}\n".encode(), 0))
     return file

@@ -16,7 +16,7 @@ from waypost._consensus.storage.records import SECTOR
 
 VERSION = 2
 
-_HEAD = struct.Struct("<8sIQQQIQIQQIQQIQBQQQIBIQQQ")
+_HEAD = struct.Struct("<8sIQQQIQIQQIQQIQBQQQIBIQQQQ")
 _HEAD_MAGIC = b"WAYPOST\n"
 
 
@@ -45,6 +45,8 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     """The number of durable bytes in the previous segment."""
     durable_end: int
     """The number of bytes that had been synced when the temporary segment file was renamed."""
+    size: int = 0
+    """The preallocated size of the file, or 0 if an older version wrote the header."""
 
 
 def encode_head(head: SegmentHead) -> bytes:
@@ -76,6 +78,7 @@ def encode_head(head: SegmentHead) -> bytes:
         head.previous,
         head.previous_end,
         head.durable_end,
+        head.size,
     )
     copy = data.ljust(SECTOR - 4, b"\0")
     return (copy + zlib.crc32(copy).to_bytes(4, "little")) * 2
@@ -103,7 +106,7 @@ def decode_head(data: bytes) -> SegmentHead | None:
     _, _, cluster, number, segment, node, first, chain = fields[:8]
     hard = HardState(Ballot(*fields[8:11]), Ballot(*fields[11:14]), fields[14], bool(fields[15]))
     snap = SnapshotMeta(fields[16], Ballot(*fields[17:20]), fields[20], fields[21])
-    previous, previous_end, durable_end = fields[22:]
+    previous, previous_end, durable_end, size = fields[22:]
     return SegmentHead(
         cluster,
         node,
@@ -116,4 +119,5 @@ def decode_head(data: bytes) -> SegmentHead | None:
         previous,
         previous_end,
         durable_end,
+        size,
     )

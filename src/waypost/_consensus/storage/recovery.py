@@ -54,6 +54,13 @@ class Segment(msgspec.Struct, frozen=True):
     head: SegmentHead
     data: bytes
     end: int | None
+    size: int = 0
+    """The size of the file, including the trailing zeros."""
+
+    @property
+    def is_truncated(self) -> bool:
+        """True if the file is shorter than it was allocated, and ends within its data."""
+        return 0 < self.size < self.head.size and any(self.data[self.size - SECTOR :])
 
 
 def chain_of(heads: Mapping[str, SegmentHead]) -> list[str]:
@@ -77,6 +84,8 @@ def replay(segments: Iterable[Segment]) -> ReplayedLog:
     for count, segment in enumerate(segments):
         log.begin(segment.file, segment.head, is_oldest=count == 0)
         _replay_segment(log, segment)
+        if segment.end is None and segment.is_truncated:
+            log.suspicion = Damage(segment.file, segment.size, "The end of the file is missing")
     log.finish()
     return log
 

@@ -79,6 +79,8 @@ class ReplayedLog:
         self.is_restarted = False
         """True if the newest segment discards all entries of the older segments.
         """
+        self.tail: BatchHeader | None = None
+        """The header of the last batch in the newest segment, or None if it has no batch."""
         self._chain = 0  # The checksum of entry self.first - 1, or 0 if unknown.
         self._notes_seen = 0  # The number of non-entry frames in the newest segment.
         self._lost_bytes = 0  # The number of unreadable bytes since the last intact batch header.
@@ -123,6 +125,7 @@ class ReplayedLog:
         self._epoch_lost = self._epoch_damaged = None
         self.low = self.last + 1
         self.is_restarted = False
+        self.tail = None
 
     def apply(
         self,
@@ -133,6 +136,7 @@ class ReplayedLog:
         is_damaged: bool,
     ) -> None:
         """Replay the frames of a batch. ``header`` is None if the batch header is unreadable."""
+        self.tail = header
         if is_damaged:
             self.notes.append(where)
         self._notes_seen += sum(isinstance(part, Frame) and part.is_note for part in parts)

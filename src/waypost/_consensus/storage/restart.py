@@ -8,13 +8,14 @@ the data loss. The error names the file, the offset and the possible fixes.
 The only change to the directory is that temporary files are deleted.
 """
 
+import re
 from collections.abc import Iterator
 
 import msgspec
 
 from waypost._consensus.core.contract import NO_BALLOT, Boot, HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.disk import Disk, File
+from waypost._consensus.storage.disk import Disk, File, discard
 from waypost._consensus.storage.heads import VERSION, SegmentHead, decode_head, head_version
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
@@ -30,6 +31,12 @@ from waypost._consensus.storage.replay import Damage, ReplayedLog
 from waypost.errors import CorruptData, Invalid
 
 FLAG = "--accept-data-loss"
+NEWEST = "newest-"
+"""The name prefix of an empty file that names the newest segment.
+
+Without this file, a log that lacks its newest segment would look like a shorter, intact log.
+"""
+_SEGMENT = re.compile(r"wal-[0-9a-f]{16}\.log")
 _CHUNK = bytes(1 << 20)
 _BATCH_BYTES = 4 << 20
 """The approximate size of each batch when a segment is copied at startup.
@@ -66,6 +73,8 @@ class RecoveredDirectory(msgspec.Struct, frozen=True):
     number: int
     """The highest segment number used so far."""
     notes: tuple[str, ...]
+    marker: str
+    """The name of the ``NEWEST`` file, or "" if there is none."""
 
 
 def segment_name(number: int) -> str:
@@ -84,13 +93,16 @@ def recover_directory(
     accept_data_loss: bool,
 ) -> RecoveredDirectory:
     """Recover the log. Raise ``CorruptData`` if it has damage that cannot be repaired."""
-    files = _segment_files(disk)
+    files, marker = _segment_files(disk)
+    expected = marker and f"{marker.removeprefix(NEWEST)}.log"
     heads = _read_heads(disk, files, cluster, node)
     doubts: list[Damage] = []
     if files and files[-1] not in heads:
         doubts.append(Damage(files[-1], 0, "Both copies of the segment header are unreadable"))
     elif snap.index and not files:
         doubts.append(Damage("wal-*.log", 0, f"There is a snapshot at {snap.index} but no log"))
+    elif expected > max(files, default=""):
+        doubts.append(Damage(expected, 0, "The newest segment is missing"))
     chain, log = _read_log(disk, heads, snap, accept_data_loss=accept_data_loss)
     newest = chain[-1] if chain else "wal-*.log"
     if log.first > snap.index + 1:
@@ -134,8 +146,9 @@ def recover_directory(
         log,
         tuple((file, heads[file]) for file in chain),
         tuple(file for file in files if file not in chain),
-        max((int(file[4:-4], 16) for file in files), default=0),
+        max((int(file[4:-4], 16) for file in (*files, expected) if file), default=0),
         notes,
+        marker,
     )
 
 
@@ -186,14 +199,18 @@ def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
         yield StoredBatch(frames, size, last, notes)
 
 
-def _segment_files(disk: Disk) -> list[str]:
+def _segment_files(disk: Disk) -> tuple[list[str], str]:
+    """Return the names of the segment files, and of the ``NEWEST`` file if there is one."""
     files: list[str] = []
+    marker = ""
     for name in disk.names():
         if name.startswith("wal-") and name.endswith(".tmp"):
-            disk.unlink(name)
-        elif name.startswith("wal-") and name.endswith(".log"):
+            discard(disk, name)
+        elif _SEGMENT.fullmatch(name):
             files.append(name)
-    return files
+        elif name.startswith(NEWEST) and _SEGMENT.fullmatch(f"{name.removeprefix(NEWEST)}.log"):
+            marker = name
+    return files, marker
 
 
 def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[str, SegmentHead]:
@@ -246,13 +263,13 @@ def _read_segments(
         is_newest = position + 1 == len(chain)
         end = None if is_newest else heads[chain[position + 1]].previous_end
         file = disk.open(name)
-        data = _read_used(disk, file)
+        data, size = _read_used(disk, file)
         disk.close(file)
-        yield Segment(name, heads[name], data, end)
+        yield Segment(name, heads[name], data, end, size)
 
 
-def _read_used(disk: Disk, file: File) -> bytes:
-    """Return the content of a segment without the preallocated space at its end.
+def _read_used(disk: Disk, file: File) -> tuple[bytes, int]:
+    """Return the content of a segment without the preallocated space at its end, and its size.
 
     That space makes up most of a new segment. It contains only zeros, and ``replay`` treats missing
     trailing bytes as zeros.
@@ -262,7 +279,7 @@ def _read_used(disk: Disk, file: File) -> bytes:
         offset += len(chunk)
         if chunk != _CHUNK[: len(chunk)]:
             used = offset
-    return disk.read(file, 0, used)
+    return disk.read(file, 0, used), offset
 
 
 def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -> list[Damage]:

@@ -16,28 +16,27 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from waypost._consensus.core.contract import HardState, Index, Nid, SnapshotMeta
-from waypost._consensus.storage.disk import Disk, File
+from waypost._consensus.storage.disk import NO_ROOM, Disk, File
 from waypost._consensus.storage.heads import SegmentHead, encode_head
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
     BODY_START,
     FILLER,
     SECTOR,
+    BatchHeader,
     encode_batch_header,
     frames_crc,
     padded,
 )
-from waypost._consensus.storage.restart import StoredBatch, segment_name
+from waypost._consensus.storage.restart import NEWEST, StoredBatch, segment_name
 from waypost.errors import ReadOnly, StorageFailed
 
 _ZEROS = memoryview(bytes(1 << 20))
-_RESERVE_BYTES = 64 << 10
-"""The free space in the fallback segment, which is used if the disk is nearly full at startup.
+_SMALL_BYTES = 64 << 10
+"""The free space in a small segment, which is used if the disk is nearly full at startup.
 
-The fallback segment only exists to let the node start and serve reads, so room for a few writes is
-enough.
+A small segment only exists to let the node start and vote, so room for a few writes is enough.
 """
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
 class LogPosition(msgspec.Struct, frozen=True, gc=False):
@@ -82,6 +81,7 @@ class Segments:
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()
         self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
+        self.marker = ""  # The name of the NEWEST file.
         # The active segment
         self.name = ""
         self._head: SegmentHead
@@ -104,6 +104,11 @@ class Segments:
             "checked at the next start."
         )
         return StorageFailed(self._failure)
+
+    @property
+    def is_open(self) -> bool:
+        """True if there is an active segment."""
+        return self._file >= 0
 
     @property
     def first(self) -> Index:
@@ -164,11 +169,7 @@ class Segments:
         """
         with self._preparing:
             need += sum(batch.padded_bytes for batch in batches)
-            spare = self._spare
-            if spare is not None and spare.size >= BODY_START + need:
-                self._spare = None
-            else:
-                spare = self._reserve(max(self._segment_bytes, BODY_START + need))
+            spare = self._take_spare(BODY_START + need)
         if self.durable_end < self.end:
             self.sync()
         old, head = (self.name, self._head), self._head
@@ -183,16 +184,56 @@ class Segments:
         previous: int,
         previous_end: int,
         batches: Sequence[StoredBatch],
+        is_small: bool,
     ) -> None:
         """Create the first segment after startup and write ``batches`` to it."""
         need = BODY_START + sum(batch.padded_bytes for batch in batches)
-        try:
-            spare = self._reserve(max(self._segment_bytes, need))
-        except ReadOnly:
-            # The disk is nearly full. Use a small segment, so that the node can still start and
-            # serve reads.
-            spare = self._reserve(need + _RESERVE_BYTES)
+        with self._preparing:
+            spare = self._reserve(need + _SMALL_BYTES) if is_small else self._take_spare(need)
         self._begin(spare, basis, number, previous, previous_end, batches)
+
+    def resume(self, name: str, head: SegmentHead, tail: BatchHeader) -> None:
+        """Continue an undamaged segment after its last batch ``tail``, if the file is writable.
+
+        The batches that may not be durable are written again, because a failed fsync may have left
+        them only in the page cache.
+        """
+        disk = self._disk
+        file = disk.open(name)
+        try:
+            unsynced = disk.read(file, tail.durable_end, tail.end - tail.durable_end)
+            disk.write(file, (unsynced,), tail.durable_end)
+            disk.sync(file)
+        except OSError as error:
+            disk.close(file)
+            if error.errno not in (*NO_ROOM, errno.EBADF):  # EBADF means that it is read-only.
+                raise
+            return
+        self.name, self._head, self._file, self._notes = name, head, file, tail.notes
+        self._size = head.size if disk.read(file, max(head.size - 1, 0), 1) else 0
+        self.end = self.durable_end = tail.end
+        self._recorded_end = tail.durable_end
+        disk.sync_names()
+
+    def sync_unused(self, name: str) -> None:
+        """Make a segment that cannot be continued durable, because its entries will be served."""
+        file = self._disk.open(name)
+        try:
+            self._disk.sync(file)
+            self._disk.sync_names()
+        except OSError as error:
+            if error.errno not in (*NO_ROOM, errno.EINVAL):  # Some read-only mounts cannot sync.
+                raise
+        finally:
+            self._disk.close(file)
+
+    def _take_spare(self, size: int) -> _Spare:
+        """Return an unused file of at least ``size`` bytes, or raise ``ReadOnly``."""
+        spare = self._spare
+        if spare is None or spare.size < size:
+            return self._reserve(max(self._segment_bytes, size))
+        self._spare = None
+        return spare
 
     def _begin(
         self,
@@ -218,6 +259,7 @@ class Segments:
             previous=previous,
             previous_end=previous_end,
             durable_end=BODY_START + sum(batch.padded_bytes for batch in batches),
+            size=spare.size,
         )
         for batch in batches:
             self.append(batch)
@@ -230,6 +272,20 @@ class Segments:
         self._disk.sync_names()
         if old >= 0:
             self._disk.close(old)
+        self._note_newest()
+
+    def _note_newest(self) -> None:
+        """Record the name of the active segment. An outdated record is harmless."""
+        disk, name = self._disk, NEWEST + self.name.removesuffix(".log")
+        try:
+            if self.marker:
+                disk.rename(self.marker, name)
+            else:
+                disk.close(disk.create(name, 0))
+            self.marker = name
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
 
     def _reserve(self, size: int, *, is_filled: bool = False) -> _Spare:
         name = f"wal-{self._generate_id():016x}.tmp"
@@ -243,7 +299,7 @@ class Segments:
                 # Sync after each chunk, because one large sync would delay log writes.
                 self._disk.sync(file)
         except OSError as error:
-            if error.errno not in _NO_ROOM:
+            if error.errno not in NO_ROOM:
                 raise self.failed("preparing a segment", error) from error
             if file >= 0:
                 self._disk.close(file)
@@ -267,7 +323,8 @@ class Segments:
 
     def close(self) -> None:
         """Close the files without modifying the log."""
-        self._disk.close(self._file)
+        if self.is_open:
+            self._disk.close(self._file)
         if self._spare is not None:
             self._disk.close(self._spare.file)
             self._spare = None

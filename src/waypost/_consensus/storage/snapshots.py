@@ -17,8 +17,8 @@ Chunks are opaque to this module. A writer may run on its own thread while the l
 but the store itself is not thread-safe.
 """
 
-import errno
 import hashlib
+import re
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
@@ -27,7 +27,7 @@ import msgspec
 
 from waypost._consensus.core.contract import Ballot, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
-from waypost._consensus.storage.disk import Disk, File
+from waypost._consensus.storage.disk import NO_ROOM, Disk, File, discard
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 RETAINED_SNAPSHOTS = 2
@@ -51,7 +51,6 @@ _SYNC_EVERY_BYTES = 8 << 20
 
 Syncing in small steps prevents one large sync from delaying log writes.
 """
-_NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
 class StoredSnapshot(msgspec.Struct, frozen=True):
@@ -84,8 +83,8 @@ class SnapshotStore:
         try:
             for name in disk.names():
                 if name.startswith("snap-") and name.endswith(".tmp"):
-                    disk.unlink(name)
-                elif name.startswith("snap-") and name.endswith(".snap"):
+                    discard(disk, name)
+                elif re.fullmatch(r"snap-[0-9a-f]{16}\.snap", name):
                     self._retained.insert(0, int(name[5:-5], 16))
         except OSError as error:
             raise _failed("reading the snapshot directory", error) from error
@@ -231,7 +230,7 @@ class SnapshotWriter:
             raise _failed(f"removing {self._name}", error) from error
 
     def _failed_write(self, error: OSError) -> ReadOnly | StorageFailed:
-        if error.errno not in _NO_ROOM:
+        if error.errno not in NO_ROOM:
             return _failed(f"writing {self._name}", error)
         self.abort()
         return ReadOnly(

@@ -5,7 +5,9 @@ frames and one ``fdatasync``. A batch is atomic, so recovery always returns the 
 number of writes (guarantee D3 in ``waypost._consensus.core.contract``).
 
 On every start, the newest segment is copied to a new file. Any bytes that a failed fsync left in
-the page cache therefore either become durable or disappear before they can be observed.
+the page cache therefore either become durable or disappear before they can be observed. If the
+disk has no room for the copy, the log continues in the existing segment. If that is impossible too,
+the log can only be read until a later write finds room for the copy.
 
 ``write``, ``mark`` and ``drop_below`` must be called from a single thread. ``prepare`` may run
 concurrently on another thread. After ``StorageFailed``, all operations are rejected and the process
@@ -16,7 +18,15 @@ import contextlib
 import os
 from collections.abc import Callable, Sequence
 
-from waypost._consensus.core.contract import NO_SNAPSHOT, Boot, HardState, Nid, Seq, SnapshotMeta, Write
+from waypost._consensus.core.contract import (
+    NO_SNAPSHOT,
+    Boot,
+    HardState,
+    Nid,
+    Seq,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.entry import Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
@@ -59,6 +69,7 @@ class Wal:
         self.notes = found.notes
         """Warnings from recovery. The caller should write them to the server log."""
         self._segments = segments
+        self._uncopied = None if segments.is_open else found
         self._last = log.last
         self._chain = log.chain_at(log.last)  # The last entry's checksum, or 0 if unknown.
         self._hard = log.hard
@@ -105,7 +116,7 @@ class Wal:
                 has_peers=has_peers,
                 accept_data_loss=accept_data_loss,
             )
-            _copy_newest(segments, found)
+            _start(segments, found)
         except OSError as error:
             raise segments.failed("opening the log", error) from error
         return cls(segments, found), found.boot
@@ -119,6 +130,10 @@ class Wal:
     def needs_segment(self) -> bool:
         """True if the active segment is half full and the next segment is not prepared yet."""
         return self._segments.needs_spare
+
+    def has_room(self, size: int) -> bool:
+        """Return True if ``size`` bytes can be written without a new segment."""
+        return self._segments.has_room(size)
 
     def write(self, writes: Sequence[Write], applied: Index = 0) -> Seq:
         """Append ``writes`` as one batch, and return the last durable sequence number.
@@ -173,6 +188,9 @@ class Wal:
 
         batch = StoredBatch(frames, sum(map(len, frames)), last, len(frames) - entries)
         try:
+            if self._uncopied is not None:
+                _copy_newest(segments, self._uncopied)
+                self._uncopied = None
             if not segments.has_room(batch.padded_bytes):
                 basis = LogPosition(self._last + 1, self._chain, self._hard, self._mark)
                 repeated = epochs_of(self._epoch, self._left, self._last)
@@ -235,6 +253,8 @@ class Wal:
         assert index <= self._durable_mark, (
             f"Index {index} is beyond the last durable snapshot at {self._durable_mark}."
         )
+        if not segments.is_open:
+            return
         firsts = [head.first for _, head in segments.sealed[1:]] + [segments.first]
         count = 0
         while count < len(segments.sealed) and firsts[count] <= index + 1:
@@ -250,7 +270,24 @@ class Wal:
         self._segments.close()
 
 
-def _copy_newest(segments: Segments, found: RecoveredDirectory) -> None:
+def _start(segments: Segments, found: RecoveredDirectory) -> None:
+    """Open a segment for writing, if the disk allows it."""
+    log, segments.marker = found.log, found.marker
+    with contextlib.suppress(ReadOnly):
+        _copy_newest(segments, found)
+    if not (segments.is_open or found.notes or log.is_restarted) and log.tail is not None:
+        segments.sealed = list(found.chain[:-1])
+        segments.resume(*found.chain[-1], log.tail)
+    try:
+        if not segments.is_open:
+            _copy_newest(segments, found, is_small=True)
+    except ReadOnly:
+        if not found.chain:
+            raise
+        segments.sync_unused(found.chain[-1][0])
+
+
+def _copy_newest(segments: Segments, found: RecoveredDirectory, *, is_small: bool = False) -> None:
     """Copy the newest segment to a new file and delete the files that the copy replaces."""
     log = found.log
     if log.is_restarted or not found.chain:
@@ -269,5 +306,6 @@ def _copy_newest(segments: Segments, found: RecoveredDirectory) -> None:
             *epochs_of(found.boot.epoch, found.boot.left, first - 1),
             *batches_of(log, first),
         ],
+        is_small=is_small,
     )
     segments.delete((*found.stale, *(name for name, _ in found.chain[len(segments.sealed) :])))

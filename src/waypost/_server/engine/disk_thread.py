@@ -57,7 +57,7 @@ class DiskThread:
         self._on_failed = on_failed
         self._on_space = on_space
         self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
-        self._has_space = True
+        self._has_space = wal.has_room(1)
         self._applied = 0
         self._is_idle = False
         self._preparing: threading.Thread | None = None

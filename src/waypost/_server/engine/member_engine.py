@@ -39,6 +39,11 @@ RECOVERING: Final = (
     "It recovers by itself once it reaches every other member and a leader. Start any member "
     "that is down."
 )
+RESERVE_MARGIN_BYTES: Final = 64 << 10
+"""The part of the last log segment that is kept free of new entries while the disk is full.
+
+The margin holds the headers of an entry, and the votes and commit records that may follow it.
+"""
 MEMBER: Final = "member"
 """The role that every node reports when the log is stored in etcd, where there is no leader."""
 
@@ -108,6 +113,8 @@ class MemberEngine:
 
     def start(self) -> None:
         """Apply the entries recovered from the log, and start participating in consensus."""
+        if self._storage is not None and not self._storage.wal.has_room(1):
+            self._on_space(False)
         self._run()
 
     # Status
@@ -138,6 +145,7 @@ class MemberEngine:
             members=tuple(sorted(members)),
             addresses=tuple(members[name] for name in sorted(members) if members[name]),
             released=status.released,
+            is_disk_full=not self._writable,
         )
 
     @property
@@ -214,6 +222,9 @@ class MemberEngine:
 
     def append(self, payload: bytes, request_id: int) -> None:
         """Propose a log entry."""
+        if not self._writable and self._storage is not None:
+            has_reserve = self._storage.wal.has_room(len(payload) + RESERVE_MARGIN_BYTES)
+            self._member.set_disk_space(False, has_reserve=has_reserve)
         if self._can_take(request_id):
             self._feed(self._member.append, payload, request_id)
 
@@ -389,8 +400,9 @@ class MemberEngine:
             if has_space:
                 log.warning("Disk space is available again. Accepting writes.")
             else:
-                log.warning("The disk is full. Rejecting writes until space is freed.")
+                log.warning("The disk is full or read-only. Rejecting writes until it has space.")
             self._member.set_disk_space(has_space)
+            self._sink.changed()
             self._run()
 
     def send_snapshot(self, nid: int, index: int) -> None:

@@ -35,6 +35,7 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     """The members' native-protocol addresses, or an empty tuple if the node has no peers."""
     released: bool = True
     """Whether a majority of the members has stored all entries of the previous epochs."""
+    is_disk_full: bool = False
 
 
 class Sink(Protocol):

@@ -163,7 +163,8 @@ class Node:
         engine = self._engine
         if engine is None:
             return
-        self.native_addresses = engine.status.addresses
+        status = engine.status
+        self.native_addresses, self.writes.is_disk_full = status.addresses, status.is_disk_full
         if self.writes.changed(engine):
             self._liveness.leads(self.clock())
 

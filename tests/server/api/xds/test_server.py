@@ -280,6 +280,7 @@ async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
         on_site_change=lambda _: None,
         admit=lambda _: None,
         age_ms=AGE_UNKNOWN_MS,
+        revision=0,
     )
     with pytest.raises(Unavailable, match="no contact with a leader"):
         XdsStreams(cast("ReadView", reads)).begin(cast("Any", None))

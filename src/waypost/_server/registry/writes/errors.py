@@ -25,8 +25,8 @@ def refusal(failure: BaseException | None, *, is_writable: bool, is_in_doubt: bo
         return TimedOut("The change may still be applied. Check the state before retrying.")
     if not is_writable:
         return ReadOnly(
-            "The node's disk is full, so it only serves reads. Free up space on the file system "
-            "of its data directory."
+            "The node's disk is full or read-only, so it cannot store this change. Free up space "
+            "on the file system of its data directory."
         )
     return Unavailable("The log is not accepting writes right now. Try again in a moment.")
 
