@@ -27,7 +27,7 @@ from benchmarks.servers import PYTHON, processor_s
 from benchmarks.soak.rounds import Rounds
 
 ROUND_S = 1.0
-"""The time between rounds. At this rate, the whole run uses about a fifth of one core."""
+"""The time between rounds. At this rate, the whole run uses about a third of one core."""
 MIB_PER_HOUR_MAX = 2.0
 """The steepest growth that counts as flat. A leak of 600 bytes per round exceeds it."""
 FILES_PER_HOUR_MAX = 20.0

@@ -53,10 +53,10 @@ class Rounds:
         for api in (self._rest, self._consul, self._keys, self._eureka, self._nacos, self._native):
             with counted(self.results, api.__name__.lstrip("_")):
                 api(name)
-        for api in (self._dns, self._xds):
+        for lookup in (self._dns, self._xds):
             for service in (f"rest-{name}", f"unknown-{name}"):
-                with counted(self.results, api.__name__.lstrip("_")):
-                    api(service)
+                with counted(self.results, lookup.__name__.lstrip("_")):
+                    lookup(service)
 
     def _request(self, method: str, path: str, body: object = None) -> None:
         content = None if body is None else json.dumps(body)

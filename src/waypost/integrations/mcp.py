@@ -142,8 +142,8 @@ class AsyncTransport(Httpx2Transport):
         """Return the state of the server at a host and path, and drop state that is obsolete."""
         if monotonic() >= self._sweeps_s:
             self._sweeps_s = monotonic() + SWEEP_S
-            for known in self._servers.values():
-                known.drop_lost_sessions()
+            for server in self._servers.values():
+                server.drop_lost_sessions()
             self._servers = {
                 key: known for key, known in self._servers.items() if not known.service.is_released
             }

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import logging
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import closing
@@ -23,6 +24,8 @@ from waypost.errors import Unauthenticated
 from waypost.testing._controller import FakeClock
 
 ROUNDS = 20
+SHARED = type | ModuleType | asyncio.AbstractEventLoop | logging.Logger
+"""Objects through which the search would reach the test runner."""
 BOUNDED = {
     "Cache._cache",
     "ConsensusTrace.writes",
@@ -30,16 +33,16 @@ BOUNDED = {
     "History._latest_services",
     "History.latest",
     "InstanceIndex._hints",
-    "Log._entries",
     "RepeatedRequests._scopes",
     "RepeatedRequests.get",
+    "SoloCore._log",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""
 
 
 def attributes(owner: object) -> Iterator[tuple[str, object]]:
     slots = (name for kind in type(owner).__mro__ for name in getattr(kind, "__slots__", ()))
-    for name in {*getattr(owner, "__dict__", ()), *slots} - {"__weakref__", "__dict__"}:
+    for name in sorted({*getattr(owner, "__dict__", ()), *slots} - {"__weakref__", "__dict__"}):
         yield f"{type(owner).__name__}.{name}", getattr(owner, name, None)
 
 
@@ -48,7 +51,7 @@ def sizes(root: object) -> Counter[str]:
     counts, seen, queue = Counter[str](), set[int](), deque([("", root)])
     while queue:
         path, value = queue.popleft()
-        if id(value) in seen or path in BOUNDED or isinstance(value, type | ModuleType):
+        if id(value) in seen or path in BOUNDED or isinstance(value, SHARED):
             continue
         seen.add(id(value))
         if isinstance(value, dict | list | set | deque):
