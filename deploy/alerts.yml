@@ -46,6 +46,11 @@ groups:
         expr: sum by (job) (increase(waypost_leases_expired_total[15m])) > 20
         labels: {severity: warning}
         annotations: {summary: "More than 20 leases expired in 15 minutes.", runbook: "docs/runbook.md#waypostleasesexpiring"}
+      - alert: WaypostEvictionPaused
+        expr: max by (job) (waypost_eviction_paused) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "Many providers fell silent together, and {{ $value }} instances will be removed within 5 minutes.", runbook: "docs/runbook.md#waypostevictionpaused"}
       - alert: WaypostBackupOverdue
         expr: waypost_backup_age_seconds > 2 * waypost_backup_interval_seconds + 60
         for: 5m

@@ -18,7 +18,7 @@ import msgspec
 
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
-from waypost._protocol.versions import NEWEST
+from waypost._protocol.versions import NEWEST, V3
 from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName, SessionId
 
 
@@ -104,6 +104,26 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     """Evict suspect instances whose sessions have expired, up to the eviction rate limit."""
+
+
+SilenceStage = Literal["overdue", "kept", "heard"]
+
+
+class ReportSilence(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
+    """Notify all nodes that a session or a TTL check is silent. The command returns 0.
+
+    The stage is "overdue" when most of the lease has passed, "kept" when the lease has ended but
+    eviction is paused, and "heard" when the lease has been renewed. A session's instances become
+    suspect in the second stage, and are trusted again in the third. The command has no effect if
+    the session has reattached in the meantime.
+    """
+
+    stage: SilenceStage
+    subject: SessionId | tuple[ServiceName, InstanceId, NodeName, str]
+    """The id of a session, or the key of a check."""
+    attachment: int
+    silent_ms: int
+    ttl_ms: int
 
 
 class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
@@ -522,6 +542,7 @@ Command = (
     | Suspect
     | Expire
     | Sweep
+    | ReportSilence
     | RegisterChecked
     | CheckCommand
     | ReapCheck
@@ -532,7 +553,7 @@ Command = (
     | RaiseVersion
     | ActFor
 )
-SINCE_VERSION: Final[dict[type, int]] = {}
+SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3}
 """The cluster version that each command requires. Commands that are not listed are always allowed.
 """
 ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckCommand

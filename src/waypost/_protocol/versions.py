@@ -24,6 +24,7 @@ V3: Final = 3
 Its rules are:
 
 - The outcomes that deduplicate a client's writes expire (see ``deduplication.EXPIRY_MS``).
+- Nodes share ``ReportSilence`` commands, and pause eviction while many providers are silent.
 """
 NEWEST: Final = V3
 """The highest cluster version that this build supports. New clusters start with this version."""

@@ -480,6 +480,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The cluster version, or 0 if the node is too old to report it."""
     builds: dict[str, Build] = {}
     """The build of this node and of each node that it is in contact with, by name."""
+    eviction_paused: int = 0
+    """The number of instances that stay registered because many providers fell silent together."""
 
     def all_problems(self) -> list[NodeProblem]:
         """Return ``problems``, or the equivalent of an older node's status fields."""

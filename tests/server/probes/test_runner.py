@@ -11,6 +11,7 @@ import pytest
 from tests.server.api.rest.world import until
 from tests.server.probes.servers import hangs, ok, target
 
+from waypost._protocol.commands import Command, OpenLockSession, PutCheck
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.probes.probe import Probes
@@ -208,6 +209,35 @@ async def test_a_ttl_check_is_critical_once_nothing_was_reported_for_so_long(
     await world.registry.report_check("orders", "o-1", "ttl", "passing")
     assert world.record().health == "passing"
     await world.until(lambda: world.record().health == "critical")
+
+
+async def test_ttl_checks_that_fall_silent_together_keep_their_service_usable(world: World) -> None:
+    names, pause = ("o-1", "o-2", "o-3", "locks"), world.node.eviction_pause
+    check = Check("ttl", ttl_ms=600, deregister_after_ms=1)
+    commands: list[Command] = []
+    for name in names:
+        await world.register(name, node=name)
+        commands.append(PutCheck("orders", name, "", check, "passing"))
+    lock_session = OpenLockSession("lock", "", "locks", 0, "release", 0, (), ("ttl",))
+    await world.registry.write([*commands, lock_session])
+
+    await until(lambda: pause.instances_kept == 4)
+    assert [world.record(name).health for name in names] == ["passing"] * 3 + ["critical"]
+    assert world.node.catalog.lock_sessions.find("lock") is None
+
+    await world.registry.report_check("orders", "o-1", "ttl", "critical", "out of memory")
+    await until(lambda: "o-1" not in (world.node.catalog.service("orders") or ()))
+    assert pause.instances_kept == 3
+
+
+async def test_silent_ttl_checks_expire_if_another_instance_is_usable(world: World) -> None:
+    names = ("o-1", "o-2", "o-3")
+    for name in (*names, "usable"):
+        await world.register(name)
+    check = Check("ttl", ttl_ms=300)
+    await world.registry.write([PutCheck("orders", name, "", check, "passing") for name in names])
+
+    await world.until(lambda: all(world.record(name).health == "critical" for name in names))
 
 
 async def test_a_report_through_the_log_keeps_a_ttl_check_alive_too(world: World) -> None:

@@ -1,7 +1,9 @@
 from collections.abc import Iterable
 
 from waypost._protocol.commands import Command, Expire
+from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.lost_nodes import LOOK_NS, LostNodes, NodeSessions
 
 S = 1_000_000_000
@@ -17,7 +19,7 @@ class World:
         owners = NodeSessions(
             lambda: list(self.sessions), self.of, lambda name: self.last_contact.get(name, 0)
         )
-        self.absences = LostNodes("a", owners, self.proposed.append)
+        self.absences = LostNodes("a", owners, self.proposed.append, EvictionPause(Catalog, int))
 
     def of(self, name: str) -> Iterable[Session]:
         return self.sessions.get(name, ())

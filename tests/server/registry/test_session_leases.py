@@ -1,7 +1,9 @@
 """The node that holds a client's connection decides whether the client is alive."""
 
 from waypost._protocol.commands import Command, Expire, Suspect
+from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
+from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost.model import Attachment
 
@@ -27,7 +29,7 @@ class Connection:
 class World:
     def __init__(self) -> None:
         self.proposed: list[Command] = []
-        self.sessions = OwnedSessions("here", self.proposed.append)
+        self.sessions = OwnedSessions("here", self.proposed.append, EvictionPause(Catalog, int))
         self.connection = Connection()
 
     def attach(self, *, ttl_s: float = 9, grace_s: float = 2, attachment: int = 1) -> None:

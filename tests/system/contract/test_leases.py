@@ -4,7 +4,7 @@ import asyncio
 import time
 
 from tests.server.api.native.peer import Peer
-from tests.system.contract.clusters import Cluster
+from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
 from tests.system.contract.telling import following
 
@@ -217,6 +217,29 @@ async def test_a_lease_that_another_node_took_over_is_renewed_where_it_was_befor
         assert (await http_there.delete(path)).status_code == 200
         assert (await http_here.put(path, json=body)).status_code in (200, 201)
         assert (await http_here.post(f"{path}/renew")).status_code == 200
+
+
+async def test_leases_that_fall_silent_together_on_different_nodes_stay_usable(
+    cluster: Cluster, service: str
+) -> None:
+    async def register(number: int) -> None:
+        body = {"host": "127.0.0.1", "port": 1 + number, "ttl": 1.5}
+        async with cluster.http(cluster.names[number % len(cluster.names)]) as http:
+            await http.put(f"/services/{service}/instances/o{number}", json=body)
+
+    def is_paused_for(count: int) -> bool:
+        return {cluster.status(name).eviction_paused for name in cluster.names} == {count}
+
+    await asyncio.gather(*map(register, range(3)))
+    await until(lambda: is_paused_for(3))
+    assert "Eviction is paused" in cluster.status(cluster.names[0]).warnings[0]
+    async with cluster.client() as consumer, cluster.http(cluster.names[0]) as http:
+        assert len((await consumer.resolve(service)).records) == 3
+        for number in range(3):
+            path = f"/services/{service}/instances/o{number}"
+            assert (await http.post(f"{path}/renew")).status_code == 200
+            await http.delete(path)
+    await until(lambda: is_paused_for(0))
 
 
 @on(OUTLIVING)

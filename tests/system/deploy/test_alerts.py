@@ -96,13 +96,21 @@ async def states(
     yield "WaypostFrequentElections"
     node = await follower()
     for number in range(25):
-        await registry.register(f"s{number}", port=1, ttl=0)  # so that the service is not down
+        for other in "abc":  # These keep the service up, and keep eviction from being paused.
+            await registry.register(f"s{number}", id=other, port=1, ttl=0)
         httpx2.put(
             f"http://{node.http}/api/v1/services/s{number}/instances/i",
             json={"host": "127.0.0.1", "port": 1, "ttl": 0.5},
             verify=False,
         )
     yield "WaypostLeasesExpiring"
+    silent = [f"http://{node.http}/api/v1/services/silent/instances/i{n}" for n in range(3)]
+    await registry.register("silent", port=1, ttl=0)
+    for url in silent:
+        httpx2.put(url, json={"host": "127.0.0.1", "port": 1, "ttl": 2}, verify=False)
+    yield "WaypostEvictionPaused"
+    for url in silent:
+        httpx2.delete(url, verify=False)
     last = {"host": "127.0.0.1", "port": 1, "ttl": 0.5}
     httpx2.put(f"http://{node.http}/api/v1/services/alone/instances/i", json=last, verify=False)
     yield "WaypostServiceDown"

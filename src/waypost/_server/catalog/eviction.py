@@ -12,6 +12,10 @@ never throttled. An empty bucket refills in 30 seconds of cluster time. Instance
 stay registered as suspects, are resolved only as a last resort, and are evicted gradually. There is
 no threshold to get stuck at, and even an entire dead service is removed within two minutes.
 
+If the providers have fallen silent together instead of closing their connections, their leases do
+not expire for several minutes (see ``registry.sessions.eviction_pause``). Both mechanisms keep
+instances as suspects, and both use the same share of a service.
+
 The arithmetic uses only integers, because every replica must compute the same result. The current
 time is the timestamp of the log entry being applied.
 """

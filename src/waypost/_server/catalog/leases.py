@@ -9,7 +9,16 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from waypost._protocol.commands import Attach, Detach, Expire, Outcome, Refused, Suspect, Sweep
+from waypost._protocol.commands import (
+    Attach,
+    Detach,
+    Expire,
+    Outcome,
+    Refused,
+    ReportSilence,
+    Suspect,
+    Sweep,
+)
 from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
@@ -21,6 +30,9 @@ from waypost.model import Attachment, Record, ServiceName, SessionId
 WHY_SESSION_ENDED = "session ended"
 WHY_LEASE_EXPIRED = "lease expired"
 WHY_SWEPT = "lease expired; eviction was rate-limited"
+WHY_PAUSED = "lease expired; eviction is paused"
+_WHY_SUSPECT = ("", WHY_CONNECTION_LOST, WHY_PAUSED)
+"""The reasons that only explain why an instance is suspect, and say nothing about its health."""
 
 
 def attach(catalog: Catalog, command: Attach) -> Outcome:
@@ -43,10 +55,7 @@ def attach(catalog: Catalog, command: Attach) -> Outcome:
     catalog.sessions.put(session)
     catalog.applied.reattached.append(session.id)
     if before is not None:
-        for record in catalog.held(session):
-            if record.suspect:
-                why = "" if record.why == WHY_CONNECTION_LOST else record.why
-                _set_suspect(catalog, record, False, why, session.id)
+        _trust(catalog, session)
     return session.attachment
 
 
@@ -64,12 +73,21 @@ def detach(catalog: Catalog, command: Detach) -> Outcome:
 def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     """Mark a session's instances as suspect, and return how many were newly marked."""
     session = _attached(catalog, command)
-    if session is None:
-        return 0
-    trusted = [record for record in catalog.held(session) if not record.suspect]
-    for record in trusted:
-        _set_suspect(catalog, record, True, record.why or WHY_CONNECTION_LOST, session.id)
-    return len(trusted)
+    return 0 if session is None else _distrust(catalog, session, WHY_CONNECTION_LOST)
+
+
+def report_silence(catalog: Catalog, command: ReportSilence) -> Outcome:
+    """Pass a report on to the node, and mark a session's instances as suspect or trusted."""
+    if isinstance(command.subject, str):
+        session = catalog.sessions.find(command.subject)
+        if session is None or session.attachment != command.attachment:
+            return 0
+        if command.stage == "kept":
+            _distrust(catalog, session, WHY_PAUSED)
+        elif command.stage == "heard":
+            _trust(catalog, session)
+    catalog.applied.silences.append(command)
+    return 0
 
 
 def expire(catalog: Catalog, command: Expire) -> Outcome:
@@ -96,7 +114,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         for record in records[:granted]:
             remove(catalog, service, record, reason)
         for record in records[granted:]:
-            has_own_reason = record.why and record.why != WHY_CONNECTION_LOST
+            has_own_reason = record.why not in _WHY_SUSPECT
             _set_suspect(catalog, record, True, record.why if has_own_reason else reason, "")
         evicted += granted
     _close(catalog, session)
@@ -125,6 +143,20 @@ def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
     session = catalog.sessions.find(command.session)
     is_current = session is not None and session.attachment == command.attachment
     return session if is_current else None
+
+
+def _distrust(catalog: Catalog, session: Session, why: str) -> int:
+    trusted = [record for record in catalog.held(session) if not record.suspect]
+    for record in trusted:
+        _set_suspect(catalog, record, True, record.why or why, session.id)
+    return len(trusted)
+
+
+def _trust(catalog: Catalog, session: Session) -> None:
+    for record in catalog.held(session):
+        if record.suspect:
+            why = "" if record.why in _WHY_SUSPECT else record.why
+            _set_suspect(catalog, record, False, why, session.id)
 
 
 def _set_suspect(

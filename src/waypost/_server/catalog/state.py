@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from waypost._protocol.commands import ActFor, Command, Outcome
+from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.versions import NEWEST
@@ -54,6 +54,8 @@ class Applied(msgspec.Struct):
     """
     reattached: list[SessionId] = []
     """The ids of the client sessions that this entry opened, reattached or ended."""
+    silences: list[ReportSilence] = []
+    """The reports about silent providers, except those that were out of date."""
     superseded: list[tuple[Record, int]] = []
     """The instances that a different session took over.
 

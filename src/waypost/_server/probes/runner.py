@@ -11,6 +11,8 @@ period of one interval.
 
 A node that has lost contact with the quorum keeps probing but writes no results. Clients may be
 unable to report TTL checks during that time, so all TTLs restart when the node regains the quorum.
+While many providers are silent together (see ``eviction_pause``), TTL checks do not expire if that
+would leave a service without usable instances, and expired checks deregister no instances.
 
 The number of concurrent probes is limited by two separate pools, called lanes. If a critical
 check's probe times out, the check moves to the second lane until its target responds. Unresponsive
@@ -30,6 +32,7 @@ import msgspec
 
 from waypost._protocol.commands import Command, Outcome, ReapCheck, ReportCheck, encode_part
 from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
+from waypost._server.catalog.tables.lock_sessions import depends_on
 from waypost._server.probes.alias import result_of_alias, target_of
 from waypost._server.probes.assignment import from_outside, owner_of, required_node
 from waypost._server.probes.probe import Probes
@@ -75,6 +78,13 @@ RETRY_S: Final = 1.0
 
 The delay gives the first attempt time to commit.
 """
+OVERDUE_SHARE: Final = 0.75
+"""The share of its TTL after which a check that was not renewed is reported as silent.
+
+Spring Cloud Consul renews after two thirds of the TTL, which must not cause a report.
+"""
+TTL_EXPIRED: Final = "TTL expired"
+"""The start of the output of a TTL check that was not renewed in time."""
 RENEW_TTL: Final = "check-heard"
 """The name of the RPC that forwards a TTL renewal to the node that runs the check.
 
@@ -222,7 +232,7 @@ class CheckRunner:
             check = entry.state.check
             if check.kind == "ttl":
                 self._renew(entry)
-                entry.timer = self._loop.call_at(entry.due_s, self._on_ttl_timer, entry)
+                self._arm_ttl(entry)
             elif check.kind != "manual":
                 if check.kind == "alias":
                     entry.follows, _ = target_of(check)
@@ -395,6 +405,8 @@ class CheckRunner:
             check = entry.state.check
             if check.kind == "ttl":
                 self._renew(entry)
+                if (state := self._state(entry)) and not state.output.startswith(TTL_EXPIRED):
+                    self._node.eviction_pause.heard(key)
             elif is_again and check.kind != "manual":
                 # Read the state from the catalog, because ``entry.state`` may be stale.
                 state = self._state(entry)
@@ -435,6 +447,7 @@ class CheckRunner:
             # that requires a log write.
             return False
         self._renew(entry)
+        self._node.eviction_pause.heard(key)
         return True
 
     def _renew(self, entry: RosterEntry) -> None:
@@ -445,18 +458,46 @@ class CheckRunner:
         now_s = self._loop.time()
         late_s = now_s - entry.due_s
         state = self._state(entry)
-        if late_s >= TICK_S and state is not None and state.status != "critical":
+        ttl_ms = entry.state.check.ttl_ms
+        silent_ms = ttl_ms + int(late_s * 1000)
+        is_pending = state is not None and state.status != "critical"
+        if is_pending and silent_ms >= OVERDUE_SHARE * ttl_ms:
+            self._node.eviction_pause.overdue(entry.key, silent_ms, ttl_ms)
+        if late_s >= TICK_S and is_pending:
             # The timer fired late, which means that this process was stalled. A renewal may still
             # be waiting to be read, so postpone the expiry.
             entry.due_s = now_s + min(late_s, RETRY_S)
         elif late_s >= 0:
-            if state is not None and state.status != "critical" and not entry.is_proposing:
-                ttl_s = state.check.ttl_ms / 1000
+            if state and is_pending and not entry.is_proposing and not self._is_kept(entry):
                 last = f" Last output: {state.output}" if state.output else ""
-                why = f"TTL expired after {ttl_s:g} s without a report.{last}"
+                why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
                 self._propose(entry, ProbeResult("critical", why))
-            entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, entry.state.check.ttl_ms / 1000))
-        entry.timer = self._loop.call_at(max(entry.due_s, now_s + 0.001), self._on_ttl_timer, entry)
+            entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
+        self._arm_ttl(entry)
+
+    def _arm_ttl(self, entry: RosterEntry) -> None:
+        """Schedule a TTL check's timer for when the check is overdue, or else when it expires."""
+        now_s = self._loop.time()
+        overdue_s = entry.due_s - (1 - OVERDUE_SHARE) * entry.state.check.ttl_ms / 1000 + 0.002
+        at_s = overdue_s if overdue_s > now_s + 0.001 else max(entry.due_s, now_s + 0.001)
+        entry.timer = self._loop.call_at(at_s, self._on_ttl_timer, entry)
+
+    def _is_kept(self, entry: RosterEntry) -> bool:
+        """Return True if a TTL check keeps its status because eviction is paused.
+
+        The instance does not become suspect and still receives calls, so it is kept only as a last
+        resort. A check that a lock session depends on always expires on time.
+        """
+        service, instance_id, _, check_id = entry.key
+        catalog = self._node.catalog
+        if not service:
+            return False
+        node = catalog.services.record((service, instance_id)).instance.node
+        for name in catalog.lock_sessions.dependent.get(node, ()):
+            lock_session = catalog.lock_sessions.find(name)
+            if lock_session is not None and check_id in depends_on(lock_session):
+                return False
+        return self._node.eviction_pause.keeps(entry.key, only_as_last_resort=True)
 
     # Proposals
 
@@ -483,6 +524,8 @@ class CheckRunner:
             # Don't deregister the instance yet, because this node regained its quorum only
             # recently. The instance may have recovered during the outage, when it could not report
             # its status.
+            return
+        if self._node.eviction_pause.keeps(entry.key):
             return
         self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
 

@@ -97,6 +97,8 @@ class Node:
         self.problems.add(self.cluster_version.problems)
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
+        self.eviction_pause = self._liveness.pause
+        self.on_status.append(self.eviction_pause.warnings)
         self.files = Files()
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""

@@ -41,6 +41,7 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         unready_reason=unready_reason,
         warnings=[each.message for each in problems if each.severity != "critical"],
         problems=problems,
+        eviction_paused=node.eviction_pause.instances_kept,
         mode=node.catalog.mode,
         wall_ms=node.wall_ms(),
         https_port=node.ports.get("https", 0),

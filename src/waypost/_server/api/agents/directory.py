@@ -9,7 +9,7 @@ An entry is listed while at least one replica is pickable and passes its MCP or 
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from waypost._protocol.agents.descriptions import FIRST_KEYS, AgentProtocol, read_description
@@ -19,7 +19,7 @@ from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Change, Record, Revision, ServiceName, is_pickable
+from waypost.model import Change, Record, Revision, ServiceName, is_pickable, resolvable
 
 DELETED_MAX: Final = 2_048
 """The maximum number of removed entries to retain.
@@ -144,7 +144,8 @@ class AgentDirectory:
             if not described and key in self._by_service.get(service, ()):
                 self._retire(key)
 
-    def _fill(self, listing: Listing, described: Iterable[tuple[Record, str]]) -> None:
+    def _fill(self, listing: Listing, described: list[tuple[Record, str]]) -> None:
+        usable = {record.instance.id for record in resolvable(each for each, _ in described)}
         listing.alive, listing.replicas, listing.live = set(), [], []
         protocol, latest = listing.key.protocol, listing.text
         for record, text in described:
@@ -156,7 +157,7 @@ class AgentDirectory:
                 continue
             replica = AgentReplica(record, state.check, read_description(protocol, text))
             listing.replicas.append(replica)
-            if state.status == "passing" and is_pickable(record):
+            if state.status == "passing" and record.instance.id in usable:
                 listing.alive.add(record.instance.id)
                 listing.live.append(replica)
                 latest = text

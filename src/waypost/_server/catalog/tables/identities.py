@@ -13,6 +13,7 @@ from waypost._protocol.commands import (
     ReapCheck,
     Refused,
     ReportCheck,
+    ReportSilence,
     RevokeIdentity,
     SetAccess,
     Suspect,
@@ -23,7 +24,7 @@ from waypost.errors import Denied
 from waypost.model import Revision
 
 _INTERNAL_COMMANDS: Final = frozenset(
-    (Suspect, Expire, Sweep, ReapCheck, ReportCheck, ExpireCredentials)
+    (Suspect, Expire, Sweep, ReportSilence, ReapCheck, ReportCheck, ExpireCredentials)
 )
 """The commands that nodes issue internally, without an identity."""
 _ADMIN_COMMANDS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))

@@ -58,7 +58,7 @@ class Expirer:
         self._retry_at_ns = 0
         owners = NodeSessions(self._owner_names, node.sessions_of, self._last_contact_ns)
         self._due: list[Command] = []
-        self._lost_nodes = LostNodes(node.name, owners, self._due.append)
+        self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.eviction_pause)
 
     async def run(self) -> None:
         """Periodically expire the sessions of failed nodes, and write snapshots when due."""

@@ -45,6 +45,11 @@ def metrics_of(node: Node) -> list[Metric]:
             "Instances whose removal is delayed by the eviction guard.",
             catalog.services.orphan_count,
         ),
+        _gauge(
+            "eviction_paused",
+            "Instances that stay registered because many providers fell silent together.",
+            status.eviction_paused,
+        ),
         _gauge("sessions", "Sessions that this node owns.", status.sessions),
         _gauge("connections", "Open native connections.", status.connections),
         _gauge("watchers", "Open watches across all APIs.", status.watchers),

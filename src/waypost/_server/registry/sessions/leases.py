@@ -4,7 +4,7 @@ The node that holds a client's connection decides whether the client is alive. P
 therefore bypass the log and only update a timestamp. A heap orders the sessions by deadline, and a
 session that was active in the meantime is rescheduled when it reaches the top. Only state changes
 are logged: ``Suspect`` when a connection breaks, and ``Expire`` when the grace period or lease
-ends.
+ends. ``eviction_pause`` can postpone the end of a lease.
 
 The log determines which node owns a session. After the log or an API changes a session, the next
 tick reconciles it with the catalog. A session has exactly one owner, and a connection is notified
@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 from waypost._protocol.commands import Command, Expire, Suspect
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.registry.sessions.eviction_pause import RECOVERY_NS, EvictionPause
 from waypost.model import Attachment, Record, SessionId
 
 LEASE_PREFIX: Final = "lease:"
@@ -44,6 +45,11 @@ _RETRY_NS: Final = 1_000_000_000
 """The delay before retrying a failed ``Suspect`` or ``Expire`` command.
 
 The delay gives the cluster time to elect a new leader.
+"""
+_KEPT_NS: Final = 5_000_000_000
+"""The longest interval between the checks of a session whose eviction is paused.
+
+The interval is shorter than ``RECOVERY_NS``, and long enough to keep the checks cheap.
 """
 _STALE_MAX: Final = 1_024
 """The number of extra stale entries that are allowed before the heap is rebuilt.
@@ -96,6 +102,7 @@ class OwnedSession:
         "id",
         "is_expiring",
         "last_contact_ns",
+        "renewed_ns",
         "ttl_ns",
     )
 
@@ -107,6 +114,8 @@ class OwnedSession:
         self.ttl_ns = ttl_ns
         self.grace_ns = grace_ns
         self.last_contact_ns = now_ns
+        self.renewed_ns = 0
+        """The time of the last renewal. Unlike ``last_contact_ns``, it is never extended."""
         self.connection: SessionConnection | None = None
         self.deadline_ns = now_ns + ttl_ns
         self.is_expiring = False
@@ -119,8 +128,9 @@ class OwnedSessions:
     session that differs from the catalog is queued for reconciliation.
     """
 
-    def __init__(self, me: str, propose: Callable[[Command], None]) -> None:
+    def __init__(self, me: str, propose: Callable[[Command], None], pause: EvictionPause) -> None:
         self._me = me
+        self._pause = pause
         self._propose = propose
         self._held: dict[str, OwnedSession] = {}
         self._unchecked: list[SessionId] = []
@@ -169,7 +179,7 @@ class OwnedSessions:
 
     def renewed(self, held: OwnedSession, now_ns: int) -> None:
         """Record an explicit renewal of a session's lease."""
-        held.last_contact_ns = now_ns
+        held.last_contact_ns = held.renewed_ns = now_ns
 
     def ended(self, session: str) -> None:
         """Stop tracking a session that has ended or moved to another node."""
@@ -243,9 +253,14 @@ class OwnedSessions:
         if held is None or held.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
         held.connection = None
-        held.deadline_ns = now_ns + min(held.grace_ns, held.ttl_ns)
+        grace_ns = held.grace_ns
+        if self._pause.keeps(session):
+            # When the network recovers, the connection that the client has abandoned is reset
+            # before the client's next attempt to reconnect.
+            grace_ns = max(grace_ns, RECOVERY_NS)
+        held.deadline_ns = now_ns + min(grace_ns, held.ttl_ns)
         held.ttl_ns = 0
-        if held.grace_ns == 0:
+        if grace_ns == 0:
             self._expire(held, "connection lost")
             return
         self._propose(Suspect(held.id, held.attachment))
@@ -277,6 +292,7 @@ class OwnedSessions:
 
     def tick(self, now_ns: int) -> None:
         """Ping idle clients, and expire the sessions whose lease or grace period has ended."""
+        lapsed: list[OwnedSession] = []
         while self._heap and self._heap[0][0] <= now_ns:
             _, _, session, attachment = heapq.heappop(self._heap)
             held = self._held.get(session)
@@ -288,15 +304,30 @@ class OwnedSessions:
                 else:
                     self._push(held, held.deadline_ns)
                 continue
-            self._check_lease(held, now_ns)
+            if not self._check_lease(held, now_ns):
+                lapsed.append(held)
+        # Decide only now, because each decision depends on which other sessions are silent.
+        for held in dict.fromkeys(lapsed):
+            if self._pause.keeps(held.id):
+                if held.connection is not None:
+                    held.connection.ping()
+                self._push(held, now_ns + min(held.ttl_ns // PINGS_PER_LEASE, _KEPT_NS))
+            else:
+                silent_s = (now_ns - held.last_contact_ns) / 1e9
+                self._expire(held, f"lease expired: no heartbeat for {silent_s:.1f} s")
 
-    def _check_lease(self, held: OwnedSession, now_ns: int) -> None:
+    def _check_lease(self, held: OwnedSession, now_ns: int) -> bool:
+        """Ping and report a silent session, and return False if its lease has ended."""
         held.last_contact_ns = _last_contact(held)
         silent_ns = now_ns - held.last_contact_ns
-        if silent_ns >= held.ttl_ns:
-            self._expire(held, f"lease expired: no heartbeat for {silent_ns / 1e9:.1f} s")
-            return
         step = held.ttl_ns // PINGS_PER_LEASE
+        noticed_ns = self._pause.noticed_ns(held.id)
+        if silent_ns >= (PINGS_PER_LEASE - 1) * step:
+            self._pause.overdue(held.id, silent_ns // 1_000_000, held.ttl_ns // 1_000_000)
+        elif noticed_ns is not None and _last_heard(held) >= noticed_ns:
+            self._pause.heard(held.id)
+        if silent_ns >= held.ttl_ns:
+            return False
         if held.connection is not None and silent_ns >= step:
             held.connection.ping()
         until_ns = _trusted_ns(held)
@@ -304,6 +335,7 @@ class OwnedSessions:
             self._propose(Suspect(held.id, held.attachment))
             until_ns = held.ttl_ns
         self._push(held, held.last_contact_ns + min((silent_ns // step + 1) * step, until_ns))
+        return True
 
     def _expire(self, held: OwnedSession, why: str) -> None:
         held.is_expiring = True
@@ -334,6 +366,11 @@ def _trusted_ns(held: OwnedSession) -> int:
     """Return how long a session may be idle before it becomes suspect or expires."""
     is_suspected_first = 0 < held.grace_ns < held.ttl_ns and held.id.startswith(LEASE_PREFIX)
     return held.grace_ns if is_suspected_first else held.ttl_ns
+
+
+def _last_heard(held: OwnedSession) -> int:
+    """Return the time at which the client last sent something, ignoring all lease extensions."""
+    return held.renewed_ns if held.connection is None else held.connection.last_contact_ns
 
 
 def _last_contact(held: OwnedSession) -> int:

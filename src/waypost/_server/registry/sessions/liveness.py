@@ -1,7 +1,8 @@
 """Decide when sessions expire.
 
 Each node tracks the sessions attached to it (see ``leases``). The leader also expires the sessions
-of unreachable nodes (see ``lost_nodes``).
+of unreachable nodes (see ``lost_nodes``). Both wait while many providers are silent together (see
+``eviction_pause``).
 
 A node without a quorum expires no leases. It redirects its clients, because other nodes may still
 have a quorum. When the node regains a quorum, every session gets a full lease, since its client may
@@ -22,6 +23,7 @@ from waypost._protocol.commands import (
 )
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.writes.queue import WriteQueue
@@ -34,6 +36,8 @@ SWEEP_NS: Final = 1_000_000_000
 
 Without this limit, the leader could propose such an entry on every tick.
 """
+REPORTS_PER_WRITE: Final = 256
+"""The maximum number of silence reports per write, which keeps log entries small."""
 MOVE_NS: Final = 2_000_000_000
 """How often a node without a quorum redirects its clients to other nodes.
 
@@ -84,12 +88,13 @@ class Liveness:
     """Expires the sessions that one node is responsible for."""
 
     def __init__(self, node: SessionOwner) -> None:
-        self.sessions = OwnedSessions(node.name, self._propose)
+        self.pause = EvictionPause(lambda: node.catalog, node.now_ns)
+        self.sessions = OwnedSessions(node.name, self._propose, self.pause)
         self._node = node
         self.expired = 0
         """The number of sessions that this node has expired."""
         owners = NodeSessions(self._owner_names, self._sessions_of, node.last_contact_ns)
-        self._lost_nodes = LostNodes(node.name, owners, self._propose)
+        self._lost_nodes = LostNodes(node.name, owners, self._propose, self.pause)
         self._was_cut_off = False
         self._moved_ns = node.now_ns() + STARTING_NS
         """The time of the last client redirect during the current loss of quorum."""
@@ -101,12 +106,14 @@ class Liveness:
 
     def reconcile(self, now_ns: int) -> None:
         """Update the tracked sessions to match this node's sessions in the catalog."""
-        catalog, name = self._node.catalog, self._node.name
-        self.sessions.reconcile(catalog.sessions.find, self._sessions_of(name), now_ns)
+        own = self._sessions_of(self._node.name)
+        self.pause.restored(own)
+        self.sessions.reconcile(self._node.catalog.sessions.find, own, now_ns)
 
     def applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
         self.sessions.changed(applied.reattached)
+        self.pause.applied(applied)
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
@@ -125,6 +132,7 @@ class Liveness:
         """Check the leases and, on the leader, propose any due evictions and token expirations."""
         catalog, writes = self._node.catalog, self._node.writes
         self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
+        self.pause.tick(now_ns)
         if self._node.is_cut_off:
             self._was_cut_off = True
             self._move_clients(now_ns)
@@ -149,6 +157,9 @@ class Liveness:
             ):
                 self._ended_ns = now_ns
                 self._propose(ExpireCredentials())
+        reports = self.pause.take_reports()
+        for start in range(0, len(reports), REPORTS_PER_WRITE):
+            self._offer([*reports[start : start + REPORTS_PER_WRITE]])
 
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
@@ -168,9 +179,11 @@ class Liveness:
             # disconnected only because this node redirected it. Check the session again later.
             self.sessions.check_again(command.session, self._node.now_ns())
             return
-        self._node.writes.offer(
-            encode_part([command]), [command], _ProposedExpiry(self, command), 0
-        )
+        self._offer([command])
+
+    def _offer(self, commands: list[Command]) -> None:
+        listener = _ProposedExpiry(self, commands[0])
+        self._node.writes.offer(encode_part(commands), commands, listener, 0)
 
     def committed(self, command: Command) -> None:
         """Handle the successful commit of a command that this node proposed."""

@@ -4,7 +4,7 @@ Only the node that holds a session's connection can detect whether the client is
 leader loses contact with that node, the leader expires the node's sessions. Each session first gets
 a full lease, counted from the last contact with the node or from the leader's election, whichever
 is later. A live client reconnects to another node in that time, and the leader's ``Expire`` command
-then has no effect.
+then has no effect. The sessions count as silent, so ``eviction_pause`` can postpone their end.
 
 Time during which the leader was stalled is not counted. A leader without a quorum cannot commit any
 expirations.
@@ -16,6 +16,7 @@ from typing import Final
 
 from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
+from waypost._server.registry.sessions.eviction_pause import EvictionPause
 
 LOOK_NS: Final = 250_000_000
 """How often the leader checks for unreachable nodes. The interval is half of the shortest lease."""
@@ -26,8 +27,8 @@ A delayed command can still add a session to that node, so the list must be refr
 takes time proportional to the number of sessions, so the leader does not reload the list on every
 check.
 """
-EXPIRED_AT_ONCE_MAX: Final = 1_000
-"""The maximum number of sessions of one node that are expired in a single check.
+STEPS_AT_ONCE_MAX: Final = 1_000
+"""The maximum number of sessions of one node that are reported or expired in a single check.
 
 The limit prevents the expirations from flooding the write queue.
 """
@@ -58,16 +59,29 @@ class _Lost:
     __slots__ = ("due", "listed_ns")
 
     def __init__(self, sessions: Iterable[Session], now_ns: int) -> None:
-        self.due = [(each.ttl_ms, each.id, each.attachment) for each in sessions]
+        self.due = [
+            (each.ttl_ms * 2 // 3, each.ttl_ms, each.id, each.attachment) for each in sessions
+        ]
+        """A heap in which each session is first due to be reported, and then due to expire."""
         heapq.heapify(self.due)
         self.listed_ns = now_ns
+
+    def has_due(self, silent_ms: int) -> bool:
+        return bool(self.due) and self.due[0][0] <= silent_ms
 
 
 class LostNodes:
     """Expires the sessions of unreachable nodes while this node is the leader."""
 
-    def __init__(self, me: str, owners: NodeSessions, propose: Callable[[Command], None]) -> None:
+    def __init__(
+        self,
+        me: str,
+        owners: NodeSessions,
+        propose: Callable[[Command], None],
+        pause: EvictionPause,
+    ) -> None:
         self._me = me
+        self._pause = pause
         self._owners = owners
         self._propose = propose
         self._since_ns = 0
@@ -100,12 +114,19 @@ class LostNodes:
 
     def _expire(self, name: str, last_contact_ns: int, now_ns: int) -> None:
         lost = self._lost.get(name)
-        if lost is None or now_ns - lost.listed_ns >= LIST_AGAIN_NS:
-            lost = self._lost[name] = _Lost(self._owners.sessions_of(name), now_ns)
         silent_ms = (now_ns - last_contact_ns) // 1_000_000
-        for _ in range(min(len(lost.due), EXPIRED_AT_ONCE_MAX)):
-            if lost.due[0][0] > silent_ms:
+        # Finish the current list first, or the sessions that are kept would starve the others.
+        if lost is None or (
+            now_ns - lost.listed_ns >= LIST_AGAIN_NS and not lost.has_due(silent_ms)
+        ):
+            lost = self._lost[name] = _Lost(self._owners.sessions_of(name), now_ns)
+        for _ in range(STEPS_AT_ONCE_MAX):
+            if not lost.has_due(silent_ms):
                 return
-            _, session, attachment = heapq.heappop(lost.due)
-            why = f"lease expired: node {name} was unreachable for {silent_ms / 1000:.1f} s"
-            self._propose(Expire(session, attachment, why))
+            due_ms, ttl_ms, session, attachment = heapq.heappop(lost.due)
+            if due_ms < ttl_ms:
+                self._pause.overdue(session, silent_ms, ttl_ms)
+                heapq.heappush(lost.due, (ttl_ms, ttl_ms, session, attachment))
+            elif not self._pause.keeps(session):
+                why = f"lease expired: node {name} was unreachable for {silent_ms / 1000:.1f} s"
+                self._propose(Expire(session, attachment, why))

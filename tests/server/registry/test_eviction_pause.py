@@ -1,0 +1,273 @@
+"""Eviction pauses while many providers are silent together, and only then."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from waypost._protocol.commands import (
+    Attach,
+    Command,
+    Deregister,
+    LogBatch,
+    OpenLockSession,
+    Register,
+    SetHealth,
+)
+from waypost._protocol.versions import V2
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.lock_sessions import session_of
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import Share
+from waypost._server.registry.sessions.eviction_pause import PAUSE_NS
+from waypost._server.registry.sessions.liveness import Liveness
+from waypost.model import Instance, resolvable
+
+S = 1_000_000_000
+PAUSE_S = PAUSE_NS // S
+
+
+class Provider:
+    """The connection of a provider, which responds to pings unless it is silent."""
+
+    def __init__(self, cluster: "Cluster", session: str, node: str) -> None:
+        self.cluster, self.session, self.node = cluster, session, node
+        self.last_contact_ns = cluster.now_ns
+        self.is_silent = False
+
+    def ping(self) -> None:
+        if not self.is_silent:
+            self.last_contact_ns = self.cluster.now_ns
+
+    def session_moved(self) -> None:
+        pass
+
+    session_expired = session_moved
+
+    def close(self) -> None:
+        sessions = self.cluster.nodes[self.node].sessions
+        sessions.disconnected(self, self.session, self.cluster.now_ns)
+
+
+class Cluster:
+    """Three nodes that apply each write at the end of the tick in which it was proposed."""
+
+    def __init__(self) -> None:
+        self.now_ns = S
+        self.catalog = Catalog()
+        self.lost: set[str] = set()
+        self._proposed: list[tuple[list[Command], Any]] = []
+        self._providers = 0
+        self.owners = {name: self._owner(name) for name in "abc"}
+        self.nodes = {name: Liveness(owner) for name, owner in self.owners.items()}
+
+    def _owner(self, name: str) -> Any:
+        def offer(_: bytes, commands: list[Command], listener: Any, __: int) -> None:
+            self._proposed.append((commands, listener))
+
+        return SimpleNamespace(
+            name=name,
+            catalog=self.catalog,
+            writes=SimpleNamespace(offer=offer, leads=name == "a", leader_nid=1),
+            is_cut_off=False,
+            now_ns=lambda: self.now_ns,
+            last_contact_ns=lambda other: 0 if other in self.lost else self.now_ns,
+        )
+
+    def write(self, *commands: Command) -> Any:
+        batch = LogBatch(self.now_ns // 1_000_000, [list(commands)])
+        applied = apply_entry(self.catalog, self.catalog.revision + 1, batch)
+        for node in self.nodes.values():
+            node.applied(applied)
+        return applied.outcomes[0][0]
+
+    def provide(self, service: str, count: int, owner: str = "", on: str = "abc") -> list[Provider]:
+        providers = []
+        for _ in range(count):
+            self._providers += 1
+            name, node = f"p{self._providers}", on[self._providers % len(on)]
+            register = Register(Instance(service, name, "127.0.0.1", self._providers), name)
+            attachment = self.write(Attach(name, node, 9_000, 2_000), register)
+            self.catalog.owners.put((service, name), Share(owner, 1))
+            providers.append(provider := Provider(self, name, node))
+            self.nodes[node].sessions.attached(
+                name,
+                attachment,
+                ttl_ms=9_000,
+                grace_ms=2_000,
+                connection=provider,
+                now_ns=self.now_ns,
+            )
+        return providers
+
+    def run(self, seconds: float) -> None:
+        for _ in range(int(seconds * 2)):
+            self.now_ns += S // 2
+            for name, node in self.nodes.items():
+                if name not in self.lost:
+                    node.tick(self.now_ns)
+            proposed, self._proposed = self._proposed, []
+            for commands, listener in proposed:
+                self.write(*commands)
+                listener.completed(0, 0, [])
+
+    def usable(self, service: str) -> int:
+        return len(resolvable(self.catalog.records(service)))
+
+    def registered(self, service: str) -> int:
+        return len(self.catalog.rows(service))
+
+    @property
+    def paused(self) -> set[int]:
+        return {node.pause.instances_kept for node in self.nodes.values()}
+
+
+def silence(providers: list[Provider], is_silent: bool = True) -> list[Provider]:
+    for provider in providers:
+        provider.is_silent = is_silent
+    return providers
+
+
+def test_silent_providers_of_different_services_and_nodes_are_kept_for_a_bounded_time(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cluster, services = Cluster(), ("orders", "stock", "mail")
+    for service in services:
+        silence(cluster.provide(service, 1, owner=service))
+
+    cluster.run(PAUSE_S + 8)
+    assert [cluster.usable(service) for service in services] == [1, 1, 1]
+    assert cluster.paused == {3}
+    assert "Eviction is paused for 3 instances" in caplog.text
+
+    cluster.run(6)
+    assert cluster.catalog.services.instance_count == 0
+    assert cluster.paused == {0}
+    assert "no longer paused" in caplog.text
+
+
+@pytest.mark.parametrize(("silent", "alive"), [(2, 0), (3, 7)])
+def test_few_silent_providers_are_evicted_on_time(silent: int, alive: int) -> None:
+    cluster = Cluster()
+    silence(cluster.provide("orders", silent + alive)[:silent])
+
+    cluster.run(9)
+
+    assert cluster.registered("orders") == alive
+
+
+def test_many_responsive_providers_of_other_services_do_not_prevent_a_pause() -> None:
+    cluster = Cluster()
+    cluster.provide("stock", 100)
+    silence(cluster.provide("orders", 3))
+
+    cluster.run(30)
+
+    assert cluster.usable("orders") == 3
+
+
+def test_providers_return_one_by_one_and_a_dead_one_is_then_evicted() -> None:
+    cluster = Cluster()
+    providers = silence(cluster.provide("orders", 4))
+    cluster.run(30)
+
+    silence(providers[:2], False)
+    cluster.run(30)
+    assert (cluster.usable("orders"), cluster.registered("orders")) == (2, 4)
+
+    silence(providers[2:3], False)
+    cluster.run(7)
+    assert (cluster.usable("orders"), cluster.registered("orders")) == (3, 4)
+
+    cluster.run(14)
+    assert [record.why for record in cluster.catalog.records("orders")] == ["", "", ""]
+    assert cluster.paused == {0}
+
+
+def test_providers_that_close_drain_or_deregister_leave_during_a_pause() -> None:
+    cluster = Cluster()
+    *silent, killed = cluster.provide("orders", 7)
+    silence(silent)
+    cluster.run(30)
+
+    killed.close()
+    cluster.run(2)
+    assert cluster.registered("orders") == 6
+
+    cluster.write(SetHealth("orders", "p1", "draining"), Deregister("orders", "p2"))
+    silent[2].close()
+    cluster.run(9)
+    assert set(cluster.catalog.service("orders") or ()) == {"p4", "p5", "p6"}
+    assert cluster.paused == {3}
+
+
+def test_lock_session_expires_on_time_during_a_pause() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("orders", 3))
+    lock_session = OpenLockSession("lock", "", "", 4_500, "release", 0)
+    cluster.write(Attach(session_of("lock"), "a", 9_000, 9_000), lock_session)
+
+    cluster.run(11)
+
+    assert cluster.paused == {3}
+    assert cluster.catalog.lock_sessions.find("lock") is None
+
+
+def test_abandoned_sessions_of_one_identity_do_not_pause_eviction_for_another() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("noise", 50, owner="mallory"))
+    silence(cluster.provide("orders", 1, owner="ann"))
+
+    cluster.run(9)
+
+    assert cluster.registered("orders") == 0
+
+
+def test_earlier_pause_does_not_cover_a_provider_that_hangs_later() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("stock", 3))
+    cluster.run(30)
+    silence(cluster.provide("orders", 1))
+
+    cluster.run(9)
+
+    assert cluster.registered("orders") == 0
+
+
+def test_pause_of_a_lost_nodes_sessions_keeps_its_bound_across_a_leader_change() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("orders", 3, on="c"))
+    cluster.lost.add("c")
+    cluster.nodes["a"].leads(cluster.now_ns)
+    cluster.run(200)
+
+    cluster.owners["a"].writes.leads, cluster.owners["b"].writes.leads = False, True
+    cluster.nodes["b"].leads(cluster.now_ns)
+    cluster.run(PAUSE_S - 200)
+    assert cluster.usable("orders") == 3
+
+    cluster.run(16)
+    assert cluster.registered("orders") == 0
+
+
+def test_sessions_are_trusted_again_when_their_lost_node_returns() -> None:
+    cluster = Cluster()
+    cluster.provide("orders", 3, on="c")
+    cluster.lost.add("c")
+    cluster.run(30)
+    assert cluster.paused == {3}
+
+    cluster.lost.clear()
+    cluster.run(10)
+
+    assert [record.suspect for record in cluster.catalog.records("orders")] == [False] * 3
+
+
+def test_cluster_of_an_older_version_writes_no_reports() -> None:
+    cluster = Cluster()
+    cluster.catalog.version = V2
+    silence(cluster.provide("orders", 3))
+
+    cluster.run(9)
+
+    assert cluster.registered("orders") == 0
