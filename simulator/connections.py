@@ -1,13 +1,14 @@
 """Simulated client connections, which must be notified when their session moves.
 
 This module runs the production ``Liveness`` code. A connection opens when a session is attached to
-this node, and connected clients always count as alive. Connections occasionally break and are not
-reopened.
+this node, and connected clients count as alive, except in the ``silence`` fault. Connections
+occasionally break and are not reopened.
 """
 
 from collections.abc import Callable
 
 from simulator.marks import Marks
+from simulator.silence import SILENT, SILENT_FOR, check_not_evicted
 from simulator.violation import Violation
 from waypost._consensus.core.contract import Ns
 from waypost._server.catalog.state import Applied
@@ -26,11 +27,14 @@ class SimulatedConnection:
         self.attachment = attachment
         self.is_notified = False
         self._node = node
+        self._opened = node.now_ns()
 
     @property
     def last_contact_ns(self) -> Ns:
-        """The current time, because a connected client always counts as alive."""
-        return self._node.now_ns()
+        """The current time, because a connected client counts as alive unless it is silenced."""
+        now = self._node.now_ns()
+        is_silent = self.session.startswith(SILENT) and now < self._opened + SILENT_FOR
+        return self._opened if is_silent else now
 
     def ping(self) -> None:
         """Do nothing, because there is no real client to ping."""
@@ -61,6 +65,9 @@ class SimulatedConnections:
         """Open a connection for each session that an entry has attached to this node."""
         node, sessions = self._node, self.liveness.sessions
         self.liveness.applied(applied)
+        check_not_evicted(applied)
+        for report in applied.silences:
+            self._marks.hit(f"silent provider {report.stage}")
         for session_id in applied.reattached:
             session = node.catalog.sessions.find(session_id)
             if session is not None and session.node == node.name:
@@ -90,7 +97,9 @@ class SimulatedConnections:
                     f"Node {self._node.name} did not notify a connection that its session "
                     f"{session.id} has moved to {session.node}.",
                 )
-        if still_open and self._random() < BREAKS:
+        breakable = [each for each in still_open if not each.session.startswith(SILENT)]
+        if breakable and self._random() < BREAKS:
             self._marks.hit("connection broke")
-            broken = still_open.pop(int(self._random() * len(still_open)))
+            broken = breakable[int(self._random() * len(breakable))]
+            still_open.remove(broken)
             self.liveness.sessions.disconnected(broken, broken.session, now)

@@ -13,7 +13,9 @@ from simulator.network import Link, Network
 from simulator.operator import Operator, OperatorChange
 from simulator.oracle import Oracle
 from simulator.plan import LEADER, MS, PlannedFault
+from simulator.silence import AnyOutcome, silent_providers
 from waypost._consensus.core.contract import Ns
+from waypost._protocol.commands import encode_part
 
 
 class FaultTargets(Protocol):
@@ -69,6 +71,8 @@ def inject(world: FaultTargets, fault: PlannedFault) -> None:
             _stop_all(world, fault, machine)
         case "clock_jump" | "clock_stop":
             _inject_into_clock(world, fault, machine, until)
+        case "silence":
+            _silence(world, fault, machine, other)
         case "transfer" | "switch" | "grow" | "shrink" | "swap" | "snapshot":
             _operate(world, fault, machine, other)
         case _:
@@ -151,6 +155,16 @@ def _inject_into_clock(
         machine.clock_changed()
 
     world.until_healed(until, go)
+
+
+def _silence(world: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine) -> None:
+    if machine.process is None or machine.is_paused:
+        return
+    world.log_event(f"the providers of a new service on {machine.name} and {other.name} go silent")
+    commands = silent_providers(f"{fault.at}", (machine.name, other.name))
+    machine.process.at(machine.clock.read(world.now))
+    machine.process.writes.offer(encode_part(commands), commands, AnyOutcome(), 0)
+    machine.settle()
 
 
 def _inject_into_network(

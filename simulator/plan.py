@@ -43,6 +43,7 @@ FaultKind = Literal[
     "wipe",  # The machine gets an empty disk and therefore a new node id.
     "clock_jump",  # The clock jumps forward by `amount` ms.
     "clock_stop",  # The clock stops, and later resumes from the same value.
+    "silence",  # Many providers register and then fall silent, but stay alive.
     "transfer",  # The operator transfers leadership.
     "switch",  # The operator switches the consensus engine.
     "grow",  # The operator adds a member.
@@ -73,6 +74,7 @@ _WEIGHTS: Final[dict[FaultKind, int]] = {
     "wipe": 2,
     "clock_jump": 2,
     "clock_stop": 2,
+    "silence": 3,
     "transfer": 4,
     "switch": 4,
     "grow": 3,
@@ -93,6 +95,7 @@ _CHURN: Final[tuple[FaultKind, ...]] = (
     "maroon",
     "clog",
     "stall",
+    "silence",
     "transfer",
     "switch",
 )

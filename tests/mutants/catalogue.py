@@ -712,6 +712,22 @@ MUTANTS: tuple[Mutant, ...] = (
         "< 0:",
         ("scripts",),
     ),
+    Mutant(
+        "L2",
+        "providers-that-fall-silent-together-are-evicted",
+        "waypost._server.registry.sessions.leases",
+        "if self._pause.keeps(held.id):",
+        "if False:",
+        ("simulate",),
+    ),
+    Mutant(
+        "L2",
+        "providers-of-a-lost-node-are-evicted-together",
+        "waypost._server.registry.sessions.lost_nodes",
+        "elif not self._pause.keeps(session):",
+        "else:",
+        ("simulate",),
+    ),
     # Watches
     Mutant(
         "W1",

@@ -52,6 +52,8 @@ REACHED = (
     "transact done",
     "batch done",
     "session moved",
+    "silent provider kept",
+    "silent provider heard",
     "attack rejected: secret",
     "attack rejected: key",
     "attack rejected: denied",

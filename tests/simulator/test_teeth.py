@@ -25,6 +25,7 @@ from waypost._server.catalog.draft import Draft, Miss
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.registry.reads.watches import Watches
+from waypost._server.registry.sessions.eviction_pause import EvictionPause
 
 SEEDS_MAX = 60
 Break = Callable[[pytest.MonkeyPatch], None]
@@ -88,6 +89,10 @@ def publish_changes_in_reverse(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Watches, "publish", wrong)
 
 
+def evict_silent_providers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(EvictionPause, "keeps", lambda self, subject: False)
+
+
 BROKEN: dict[Break, tuple[Engine, tuple[str, ...]]] = {
     ack_before_durable: ("raft", ("G1",)),
     one_vote_too_few: ("paxos", ("quorum",)),
@@ -96,6 +101,7 @@ BROKEN: dict[Break, tuple[Engine, tuple[str, ...]]] = {
     read_without_a_round: ("raft", ("I8",)),
     start_an_epoch_without_its_tail: ("raft", ("I6", "raised AssertionError")),
     compare_with_nothing: ("raft", ("linearizable",)),
+    evict_silent_providers: ("raft", ("silence",)),
 }
 
 

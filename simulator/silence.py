@@ -1,0 +1,55 @@
+"""The providers of the ``silence`` fault, and the check that they stay registered.
+
+The providers stay alive and never close their connections, and a run is much shorter than the
+longest eviction pause. None of them may therefore be evicted, whatever else fails.
+"""
+
+from typing import Final
+
+from simulator.plan import MS
+from simulator.violation import Violation
+from waypost._consensus.core.contract import Ns
+from waypost._protocol.commands import Attach, Command, Outcome, Register
+from waypost._server.catalog.state import Applied
+from waypost._server.registry.sessions.eviction_pause import TOGETHER_MIN
+from waypost.errors import WaypostError
+from waypost.model import TTL_MS_MIN, Instance
+
+SILENT: Final = "silent-"
+"""The prefix of the providers' session ids and service names."""
+SILENT_FOR: Final[Ns] = 2 * TTL_MS_MIN * MS
+"""How long a provider stays silent after it has connected, which is twice its lease."""
+
+
+def silent_providers(name: str, nodes: tuple[str, str]) -> list[Command]:
+    """Return the commands that register a new service whose providers use two nodes.
+
+    Each node gets enough providers to pause eviction even if the other's reports are lost.
+    """
+    commands: list[Command] = []
+    for number, node in enumerate(nodes * TOGETHER_MIN):
+        session = f"{SILENT}{name}-{number}"
+        instance = Instance(SILENT + name, f"i{number}", "10.0.0.1", 1 + number)
+        commands += [Attach(session, node, TTL_MS_MIN, 100), Register(instance, session)]
+    return commands
+
+
+def check_not_evicted(applied: Applied) -> None:
+    """Check that an entry did not remove a provider that is only silent."""
+    for service, kind, _, _ in applied.entry.changes:
+        if kind == "down" and service.startswith(SILENT):
+            raise Violation(
+                "silence",
+                f"Entry {applied.entry.revision} evicted a live provider of {service}, although "
+                "many providers fell silent together.",
+            )
+
+
+class AnyOutcome:
+    """Ignores the outcome of a write."""
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        """Ignore that the write was committed."""
+
+    def failed(self, request_id: int, error: WaypostError) -> None:
+        """Ignore that the write failed, in which case the fault may have no effect."""
