@@ -25,6 +25,7 @@ KINDS: Final = (
     "ComponentDown",
     "ServiceDown",
     "LeasesExpiring",
+    "EvictionPaused",
     "BackupOverdue",
     "CredentialEnding",
     "InsecureAccess",

@@ -128,9 +128,7 @@ def silence(providers: list[Provider], is_silent: bool = True) -> list[Provider]
     return providers
 
 
-def test_silent_providers_of_different_services_and_nodes_are_kept_for_a_bounded_time(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_silent_providers_of_different_services_and_nodes_are_kept_for_a_bounded_time() -> None:
     cluster, services = Cluster(), ("orders", "stock", "mail")
     for service in services:
         silence(cluster.provide(service, 1, owner=service))
@@ -138,12 +136,13 @@ def test_silent_providers_of_different_services_and_nodes_are_kept_for_a_bounded
     cluster.run(PAUSE_S + 8)
     assert [cluster.usable(service) for service in services] == [1, 1, 1]
     assert cluster.paused == {3}
-    assert "Eviction is paused for 3 instances" in caplog.text
+    (problem,) = cluster.nodes["b"].pause.problems()
+    assert "paused for 3 instances for at most 1 more" in problem.message
 
     cluster.run(6)
     assert cluster.catalog.services.instance_count == 0
     assert cluster.paused == {0}
-    assert "no longer paused" in caplog.text
+    assert cluster.nodes["b"].pause.problems() == []
 
 
 @pytest.mark.parametrize(("silent", "alive"), [(2, 0), (3, 7)])

@@ -98,7 +98,7 @@ class Node:
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
         self.eviction_pause = self._liveness.pause
-        self.on_status.append(self.eviction_pause.warnings)
+        self.problems.add(self.eviction_pause.problems)
         self.files = Files()
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""

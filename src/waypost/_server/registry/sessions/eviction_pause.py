@@ -20,7 +20,6 @@ the lease ends, so all nodes know about the other silent providers when the firs
 reports are not part of snapshots, because a node that has missed some only evicts sooner.
 """
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
@@ -29,14 +28,13 @@ import msgspec
 
 from waypost._protocol.commands import ReportSilence, SilenceStage
 from waypost._protocol.health_checks import CheckKey
+from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import V3
 from waypost._server.catalog.eviction import EVICTIONS_PERCENT
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.catalog.tables.sessions import Session
 from waypost.model import InstanceId, InstanceKey, ServiceName, SessionId, is_pickable
-
-log = logging.getLogger("waypost.server")
 
 TOGETHER_MIN: Final = 3
 """The number of providers that must fall silent together to start a pause.
@@ -89,22 +87,21 @@ class EvictionPause:
         """The services that had no responsive instance when last examined, within this second."""
         self._reports: list[ReportSilence] = []
         self._swept_ns = 0
-        self._is_logged = False
         self.instances_kept = 0
         """The number of instances whose eviction is paused."""
 
-    def warnings(self) -> list[str]:
-        """Return a warning for the status report if eviction is paused."""
+    def problems(self) -> list[NodeProblem]:
+        """Return a problem for the status report if eviction is paused."""
         if not self.instances_kept:
             return []
         limit_ns = max(each.limit_ns for each in self._silences.values() if each.is_kept)
         left_s = max(0, limit_ns - self._clock()) // _SECOND_NS
-        warning = (
+        message = (
             f"Eviction is paused for {self.instances_kept} instances for at most {left_s} more "
             "seconds, because many providers fell silent together. Check the network between the "
             "providers and the registry."
         )
-        return [warning]
+        return [NodeProblem("EvictionPaused", "error", message)]
 
     # Calls from the code that monitors a session or a TTL check
 
@@ -180,10 +177,7 @@ class EvictionPause:
         return reports
 
     def tick(self, now_ns: int) -> None:
-        """Log the start and the end of a pause, and forget the reports that are obsolete."""
-        if self._is_logged != bool(self.instances_kept):
-            self._is_logged = not self._is_logged
-            log.warning("%s", (self.warnings() or ["Eviction is no longer paused."])[0])
+        """Forget the reports that are obsolete."""
         if now_ns - self._swept_ns >= _SECOND_NS:
             self._swept_ns = now_ns
             self._all_silent.clear()
