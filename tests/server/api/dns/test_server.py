@@ -5,7 +5,7 @@ import contextlib
 import socket
 import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
@@ -18,8 +18,10 @@ from tests.server.api.dns.world import answer_texts, code
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.api.dns import connection
 from waypost._server.api.dns.connection import DnsConnection
+from waypost._server.api.dns.datagrams import Datagrams
 from waypost._server.api.dns.forwarder import read_records, write_question
 from waypost._server.api.dns.metrics import DnsMetrics
+from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import Server
 from waypost._server.config import ServerConfig
@@ -460,3 +462,21 @@ async def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_add
         assert answer_texts(await world.query("1.0.0.127.in-addr.arpa", "PTR")) == [
             f"{name}.node.dc1.consul."
         ]
+
+
+def test_failing_query_does_not_drop_the_other_replies_of_its_batch() -> None:
+    def reply(data: bytes) -> bytes:
+        if data == b"bad":
+            raise ValueError("no reply")
+        return data.ljust(12, b"\0")
+
+    rate = ReplyRate(lambda: 0, lambda: 0)
+    server = Datagrams(socket.AF_INET, ("127.0.0.1", 0), reply, lambda *_: None, DnsMetrics(), rate)
+    with closing(server), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.connect(server._socket.getsockname())
+        for query in (b"one", b"bad", b"two"):
+            client.send(query)
+
+        server.on_readable()
+
+        assert [client.recv(3, socket.MSG_DONTWAIT) for _ in range(2)] == [b"one", b"two"]

@@ -98,3 +98,19 @@ def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():
         (warning,) = thread.server.registry.status().warnings
         thread.stop()
     assert f"port {port + 1000} is not available" in warning
+
+
+@pytest.mark.parametrize("garbage", [b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n", b"\0" * 64])
+async def test_bad_connection_does_not_drop_requests_in_its_batch(world: World, garbage: bytes):
+    peer = await world.connect()
+    host, _, port = world.server.server.addresses["nacos"].rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    await reader.read(1)  # The server has accepted the connection and sent its settings.
+
+    writer.write(garbage)
+    call = peer.open(UNARY)
+    response = peer._calls[call] = asyncio.get_running_loop().create_future()
+    peer.send(call, framed(payload("HealthCheckRequest", {})), ends=True)
+
+    assert read(await response)["errorCode"] == 0
+    writer.close()

@@ -127,13 +127,18 @@ class Datagrams:
             except OSError as error:
                 log.debug("Failed to receive a datagram: %s", error)
                 continue
-            reply = reply_to(data)
-            if isinstance(reply, bytes):
-                replies.append((source, sender, reply))
-            elif reply is not None:
-                self._elsewhere(data, reply, sender, functools.partial(self._send, source, sender))
-            else:
-                self._counts.ignored += 1
+            try:
+                reply = reply_to(data)
+                if isinstance(reply, bytes):
+                    replies.append((source, sender, reply))
+                elif reply is not None:
+                    send = functools.partial(self._send, source, sender)
+                    self._elsewhere(data, reply, sender, send)
+                else:
+                    self._counts.ignored += 1
+            # The replies to the other queries of this batch must still be sent.
+            except Exception:
+                log.exception("Failed to answer a DNS query from %s.", sender[0])
         for source, sender, answer in replies:
             self._send(source, sender, answer)
 

@@ -53,6 +53,8 @@ class Stages:
     The stages are parsing, handling and sending. Running one stage for many connections in a row
     keeps that stage's code in the CPU cache, whereas a system call after every request would evict
     the code. Under load, batching saves about a third of the CPU time.
+
+    A stage never raises. An error closes only the connection that caused it.
     """
 
     def __init__(self) -> None:
@@ -121,6 +123,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def is_slow(self) -> bool:
         """Return True if the client is reading too slowly to be sent more data."""
+        if self.is_closed:
+            return True
         if not self._is_paused and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
             self.write(self.serialize())
             if self._http2.queued_body_size() > UNSENT_BYTES_MAX:
@@ -161,15 +165,16 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def serialize(self) -> bytes:
         try:
             return self._http2.data_to_send()
-        except ngh2.NGH2Error as error:
-            self._fail(error)
+        except Exception as error:  # noqa: BLE001 - the other connections must go on
+            self.fail(error)
             return b""
 
     def write(self, data: bytes) -> None:
         if data and not self._transport.is_closing():
             self._transport.write(data)
 
-    def _fail(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
+        """Log an error that this connection caused, and close the connection."""
         if isinstance(error, ngh2.NGH2Error | WaypostError):
             log.debug("closing %s: %s", self._transport.get_extra_info("peername"), error)
         else:
@@ -199,10 +204,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def parse(self, data: bytes) -> None:
         try:
             self._http2.receive_data(data)
-        except ngh2.NGH2Error as error:
-            self._fail(error)
-        if self._http2.want_write:
-            self._stages.send(self)
+            if self._http2.want_write:
+                self._stages.send(self)
+        except Exception as error:  # noqa: BLE001 - the other connections must go on
+            self.fail(error)
 
     def take_events(self) -> None:
         try:
@@ -210,7 +215,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             if self._unread and not self.is_closed:
                 self._take_unread()
         except Exception as error:  # noqa: BLE001 - the other connections must go on
-            self._fail(error)
+            self.fail(error)
 
     def _take_events(self) -> None:
         for event in self._http2.events():

@@ -192,8 +192,14 @@ class Subscriber:
             self.unsubscribe(key)
 
     def send(self, subscription: PushSubscription) -> None:
-        if not subscription.is_due or subscription.push_id in self._unacknowledged:
-            return
+        """Send a push if one is due. An error closes only this connection."""
+        if subscription.is_due and subscription.push_id not in self._unacknowledged:
+            try:
+                self._push(subscription)
+            except Exception as error:  # noqa: BLE001 - the other subscribers must get their pushes
+                self._connection.fail(error)
+
+    def _push(self, subscription: PushSubscription) -> None:
         subscription.is_due = False
         push_id, payload = subscription.next_push()
         # The client already has this data, so confirm the update without sending a push.
