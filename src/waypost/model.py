@@ -329,7 +329,8 @@ def validate_service(name: str) -> ServiceName:
             "characters, preferably a DNS label such as 'orders' or 'team-a/orders'.",
             field="service",
         )
-    service = written_name(name).lower()
+    # Convert to lowercase first, because that turns the Kelvin sign into the letter "k".
+    service = written_name(name.lower())
     if len(name) <= _CACHED_NAME_CHARS:
         if len(_valid_services) >= _CACHED_NAMES:
             _valid_services.clear()

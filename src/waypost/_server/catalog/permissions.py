@@ -40,7 +40,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
 from waypost.errors import Denied, Invalid
-from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service
+from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service, written_name
 
 NEEDS_TOKEN: Final = (
     "Get a token from 'waypost allow'. For Waypost clients, set $WAYPOST to the entire connection "
@@ -195,7 +195,8 @@ def _aliases(instance: Instance) -> list[str]:
     if not instance.meta:
         return []
     texts = [instance.meta.get(key, "") for key in _ALIASES]
-    names = [name.strip().lower() for text in texts for name in text.split(",")]
+    # Eureka clients compare addresses in uppercase, and "orders.team-a" refers to team-a/orders.
+    names = [written_name(name.strip()) for name in ",".join(texts).upper().lower().split(",")]
     # Clients look up an MCP server by the name in its description. Treat that name as an alias, so
     # that registering it requires permission.
     if text := text_of(instance, "mcp"):

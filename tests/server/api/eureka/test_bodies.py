@@ -56,6 +56,8 @@ PORTS = st.tuples(
     st.builds(Port, st.integers(0, 65_535), st.booleans()),
 )
 
+OWN_CLASS = ("com.netflix.appinfo.MyDataCenterInfo",)
+
 
 @st.composite
 def infos(draw: st.DrawFn) -> InstanceInfo:
@@ -72,8 +74,8 @@ def infos(draw: st.DrawFn) -> InstanceInfo:
         country_id=draw(st.integers(0, 300)),
         data_center=DataCenter(
             center,
-            draw(st.sampled_from((class_of(center), "com.example.Center"))),
-            draw(PAIRS),
+            draw(st.sampled_from((class_of(center), *OWN_CLASS[: center != "Amazon"]))),
+            draw(PAIRS) if center == "Amazon" else {},
         ),
         renewal_s=draw(st.integers(1, 600)),
         duration_s=draw(st.integers(1, 2**31 - 1)),

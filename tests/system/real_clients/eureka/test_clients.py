@@ -5,8 +5,10 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
+from tests.server.api.odd_instances import INSTANCES
 from tests.system.processes.cluster import ClusterProcesses
 from tests.system.real_clients.eureka.programs import (
     Client,
@@ -172,3 +174,14 @@ def test_the_js_client_follows_deltas(cluster: ClusterProcesses, api: Api, tmp_p
         sees(client, "billing", {"b-1": "DOWN"})
         api.deregister("billing", "b-1")
         sees(client, "billing", {})
+
+
+def test_java_client_reads_a_registry_with_odd_instances(
+    cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    for odd in INSTANCES:
+        api.register(quote(odd.service, safe=""), odd.id, meta=odd.meta, tags=odd.tags)
+    api.register("billing", "b-1")
+
+    with java_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
+        sees(client, "billing", {"b-1": "UP"})

@@ -7,6 +7,7 @@ are ignored, and values of the wrong type are rejected.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, TypeVar, cast, get_args, get_origin
 
@@ -33,7 +34,13 @@ from waypost._protocol.health_checks import (
     validate_check,
 )
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.consul.names import Extras, ServiceAddress, with_extras, without_extras
+from waypost._server.api.consul.names import (
+    Extras,
+    Int,
+    ServiceAddress,
+    with_extras,
+    without_extras,
+)
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
 
@@ -47,13 +54,26 @@ REAP_MS_MIN: Final = 60_000
 _SCRIPT_TIMEOUT_MS: Final = 30_000
 """Consul's default timeout for script checks."""
 _PROBED_KINDS: Final = ("script", "http", "tcp", "grpc")
-_DEFINED: Final = (
-    "HTTP", "Header", "Method", "Body", "TLSServerName", "TLSSkipVerify", "DisableRedirects", "TCP",
-    "TCPUseTLS", "UDP", "GRPC", "GRPCUseTLS", "H2PING", "H2PingUseTLS", "OSService", "TTL",
-    "Interval", "Timeout", "DeregisterCriticalServiceAfter", "OutputMaxSize", "ScriptArgs",
+_SPANS: Final = ("TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter")
+_TEXTS: Final = (
+    "HTTP", "Method", "Body", "TLSServerName", "TCP", "UDP", "GRPC", "H2PING", "OSService",
     "DockerContainerID", "Shell", "AliasNode", "AliasService",
 )  # fmt: skip
-_SPANS: Final = ("TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter")
+_FLAGS: Final = ("TLSSkipVerify", "DisableRedirects", "TCPUseTLS", "GRPCUseTLS", "H2PingUseTLS")
+_DEFINED: Final[dict[str, Any]] = {
+    **dict.fromkeys((*_TEXTS, *_SPANS), str),
+    **dict.fromkeys(_FLAGS, bool),
+    "Header": dict[str, list[str]],
+    "ScriptArgs": list[str],
+    "OutputMaxSize": Int,
+}
+"""The type of each field in a check's ``Definition``."""
+_EXTERNAL: Final[dict[str, Any]] = {
+    **dict.fromkeys(("Type", "Interval", "Timeout"), str),
+    "ExposedPort": Int,
+    "Definition": dict[str, Any],
+}
+"""The type of each field that ``reported_check`` stores in ``Check.external``."""
 _STATUSES: Final[dict[str, CheckStatus]] = {
     "passing": "passing",
     "warning": "warning",
@@ -178,7 +198,7 @@ class CheckForm(msgspec.Struct):
     deregistercriticalserviceafter: Span = ""
     output: str = ""
     type: str = ""
-    exposedport: int = 0
+    exposedport: Int = 0
     definition: dict[str, Any] = {}
     """The probe that an external monitor, such as Consul ESM, should run.
 
@@ -303,8 +323,32 @@ def _normalized_definition(definition: dict[str, Any]) -> dict[str, Any]:
 
 
 def external_of(check: Check) -> dict[str, Any]:
-    """Return the definition that ``reported_check`` stored in a check, or an empty dict."""
-    return msgspec.json.decode(check.external) if check.external else {}
+    """Return the definition that ``reported_check`` stored in a check, or an empty dict.
+
+    Native clients can store any text there. Unknown and malformed fields are omitted, because they
+    could impersonate another check or make a client reject the whole response.
+    """
+    if not check.external:
+        return {}
+    try:
+        fields = _well_typed(msgspec.json.decode(check.external, type=dict[str, Any]), _EXTERNAL)
+    except (msgspec.DecodeError, RecursionError):
+        return {}
+    if "Definition" in fields:
+        fields["Definition"] = _well_typed(fields["Definition"], _DEFINED)
+    return fields
+
+
+def _well_typed(fields: dict[str, Any], types: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields that are listed in ``types`` and have a valid value."""
+    valid: dict[str, Any] = {}
+    for name, value in fields.items():
+        with suppress(KeyError, ValueError, msgspec.ValidationError):
+            converted = msgspec.convert(value, types[name])
+            if name in _SPANS:
+                parse_go_duration(converted)
+            valid[name] = converted
+    return valid
 
 
 def _kind_and_target(form: CheckForm, alias: str, *, is_ttl: bool) -> tuple[CheckKind, str]:
@@ -433,7 +477,7 @@ class AddressForm(msgspec.Struct):
     """One of a service's tagged addresses."""
 
     address: str = ""
-    port: int = 0
+    port: Int = 0
 
 
 class PortForm(msgspec.Struct):
@@ -462,7 +506,7 @@ class WeightsForm(msgspec.Struct):
     """A service's load balancing weight in each health state."""
 
     passing: int = 1
-    warning: int = 0
+    warning: Int = 0
 
 
 class ServiceForm(msgspec.Struct):

@@ -14,7 +14,7 @@ same service id concurrently without overwriting each other.
 import hashlib
 import re
 from collections.abc import Iterable
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -31,6 +31,11 @@ from waypost.model import (
 )
 
 KEY: Final = NOTES_KEY
+Int = Annotated[int, msgspec.Meta(ge=-(2**31), lt=2**31)]
+"""A number that fits in an ``int`` of Consul's Go and Java clients.
+
+These clients reject a whole response if one number in it is too large.
+"""
 _encode = msgspec.json.Encoder().encode
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 
@@ -39,7 +44,7 @@ class ServiceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
     """One of a service's tagged addresses."""
 
     address: str = msgspec.field(default="", name="Address")
-    port: int = msgspec.field(default=0, name="Port")
+    port: Int = msgspec.field(default=0, name="Port")
 
 
 class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -58,7 +63,7 @@ class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The instance then uses the placeholder port ``NO_PORT``.
     """
-    warning: int = 1
+    warning: Int = 1
     """The service's DNS weight while it is in the warning state."""
     enable_tag_override: bool = False
     kind: str = ""
@@ -97,7 +102,7 @@ def without_extras(meta: dict[str, str]) -> dict[str, str]:
 def _decoded(stored: str) -> Extras:
     try:
         return msgspec.json.decode(stored, type=Extras)
-    except (msgspec.DecodeError, msgspec.ValidationError):
+    except (msgspec.DecodeError, RecursionError):
         # The value is not in the expected format, so a user probably set this metadata key. Ignore
         # the value.
         return NONE

@@ -23,6 +23,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.commands import Deregister
 from waypost._server.api.eureka.xml import element
 from waypost._server.interop.eureka.bodies import (
     PREFIX,
@@ -35,6 +36,7 @@ from waypost._server.interop.eureka.bodies import (
     status_of,
 )
 from waypost._server.interop.eureka.names import app_of
+from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.chunking import cooperatively, joined
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
@@ -149,8 +151,8 @@ def application(app: str, instances: list[bytes], form: Form) -> bytes:
     """Wrap encoded instances in an ``application`` element."""
     if form == "xml":
         parts = b"".join(instances)
-        return b"<application><name>%b</name>%b</application>" % (app.encode(), parts)
-    return b'{"name":"%b","instance":[%b]}' % (app.encode(), b",".join(instances))
+        return b"<application>%b%b</application>" % (element("name", app).encode(), parts)
+    return b'{"name":%b,"instance":[%b]}' % (_encode_json(app), b",".join(instances))
 
 
 def applications(
@@ -300,9 +302,12 @@ class CatalogView:
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
         """Find an instance by its Waypost id in any service, and return it encoded.
 
+        Several services can use the same id, so the services that the client may change come first.
         Return None if no visible service has such an instance.
         """
-        for service in filter(self._reads.catalog.shows, await _services(self._by_id, instance_id)):
+        services, catalog = await _services(self._by_id, instance_id), self._reads.catalog
+        services.sort(key=lambda service: not is_allowed(Deregister(service, instance_id)))
+        for service in filter(catalog.shows, services):
             if found := self.instance(service, instance_id, form):
                 return found
         return None

@@ -26,6 +26,11 @@ ELEMENTS_MAX: Final = 1_024
 
 The limit bounds parsing time and is high enough for an instance with a lot of metadata.
 """
+NAME_CHARS_MAX: Final = 1_000
+"""The maximum length of an element name. Longer metadata keys are omitted from XML responses.
+
+Java's XML parser rejects a document with a longer name (``jdk.xml.maxXMLNameLimit``).
+"""
 METADATA: Final = "metadata"
 _WITH_ATTRIBUTES: Final = ("port", "securePort", "dataCenterInfo")
 
@@ -64,7 +69,8 @@ def element(name: str, value: object) -> str:
 def _metadata(pairs: Fields) -> str:
     if pairs == {CLASS: EMPTY_MAP}:
         return f'<metadata class="{EMPTY_MAP}"/>'
-    shown = "".join(element(encode_name(key), str(value)) for key, value in pairs.items())
+    named = ((encode_name(key), str(value)) for key, value in pairs.items())
+    shown = "".join(element(name, text) for name, text in named if len(name) <= NAME_CHARS_MAX)
     return f"<metadata>{shown}</metadata>"
 
 

@@ -12,6 +12,10 @@ renewal interval, a 90 s lease, the data center ``MyOwn``, and a disabled secure
 instance from another API has no such metadata and is shown with the values that a Eureka client
 would have sent.
 
+Clients reject the whole list of applications if they cannot parse one instance, and any API can
+write these metadata keys. A stored value that Eureka's Java types cannot hold is therefore shown as
+its default.
+
 If both ports are enabled, the plain port becomes the instance's main port, and the other becomes
 the named port ``secure``.
 
@@ -48,6 +52,9 @@ CLASS: Final = "@class"
 EMPTY_MAP: Final = "java.util.Collections$EmptyMap"
 _CLASSES: Final = {AMAZON: "com.netflix.appinfo.AmazonInfo"}
 _CLASS_OF_OTHERS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
+_OWN_CLASS: Final = "com.netflix.appinfo.MyDataCenterInfo"
+_DATA_CENTERS: Final = (DATA_CENTER, AMAZON, "Netflix")
+"""The values of the Java enum ``DataCenterInfo.Name``."""
 _NUMBER = re.compile(r"-?[0-9]{1,18}")
 
 TEXTS: Final = (
@@ -110,8 +117,12 @@ _LEASES: Final = 2
 
 See ``ttl_ms_of``.
 """
-_DURATION_S_MAX: Final = 2**31 - 1
-"""The longest lease duration that fits in Eureka's 32-bit field, about 68 years."""
+_INT_MAX: Final = 2**31 - 1
+"""The largest Java ``int``, which is the type of Eureka's durations and country ids."""
+_LONG_MAX: Final = 2**63 - 1
+"""The largest Java ``long``, which is the type of Eureka's timestamps."""
+_PORT_MAX: Final = 65_535
+"""The largest TCP port."""
 _OVERRIDE: Final = "override: "
 WHY_UNKNOWN: Final = "status UNKNOWN"
 WHY_OWN_DRAIN: Final = "registered as OUT_OF_SERVICE"
@@ -171,7 +182,8 @@ def class_of(data_center: str) -> str:
 def fields_of(info: InstanceInfo) -> Fields:
     """Convert an instance to nested dictionaries, in the same field order as Eureka."""
     data_center: Fields = {CLASS: info.data_center.class_name, "name": info.data_center.name}
-    if info.data_center.metadata:
+    # The Java client needs this field in every Amazon data center, even if the field is empty.
+    if info.data_center.metadata or info.data_center.name == AMAZON:
         data_center["metadata"] = info.data_center.metadata
     fields: Fields = {
         "instanceId": info.instance_id,
@@ -335,7 +347,7 @@ def _port(fields: Fields, name: str, default: Port) -> Port:
         enabled = _flag(given, "@enabled", default.enabled)
     except Invalid as error:
         raise Invalid(f"Invalid {name}. {error.message}", field=name) from None
-    if not 0 <= number <= 65_535:
+    if not 0 <= number <= _PORT_MAX:
         raise Invalid(f"The {name} must be between 0 and 65535, but it is {number}.", field=name)
     return Port(number, enabled)
 
@@ -463,7 +475,7 @@ def ttl_ms_of(info: InstanceInfo) -> int:
     ``com.netflix.eureka.lease.Lease.isExpired``. Without the doubling, a client whose heartbeat
     interval equals its lease duration would expire between heartbeats.
     """
-    return _LEASES * 1000 * min(info.duration_s, _DURATION_S_MAX)
+    return _LEASES * 1000 * min(info.duration_s, _INT_MAX)
 
 
 # From a Waypost instance to InstanceInfo
@@ -471,7 +483,7 @@ def ttl_ms_of(info: InstanceInfo) -> int:
 
 def dirty_ms_of(record: Record) -> int:
     """Return the ``lastDirtyTimestamp`` that the client sent, or 0 if it sent none."""
-    return _stored_number(record.instance.meta, _DIRTY, 0)
+    return _stored_number(record.instance.meta, _DIRTY, 0, _LONG_MAX)
 
 
 def info_of_record(
@@ -482,27 +494,22 @@ def info_of_record(
     ``ttl_ms`` is the instance's lease duration, or 0 if the instance has no lease.
     """
     instance = record.instance
-    duration_s = -(-ttl_ms // 1000)  # Round up to whole seconds.
+    duration_s = min(-(-ttl_ms // 1000), _INT_MAX)  # Round up to whole seconds.
     if _HOST not in instance.meta:
         return _info_of_foreign_record(record, status, override, duration_s)
     meta = instance.meta
-    center = meta.get(_CENTER_NAME, DATA_CENTER)
     port, secure_port = _ports_out(instance)
     return InstanceInfo(
         app=app_of(instance.service),
         instance_id=instance_id_of(instance.id),
-        host_name=meta[_HOST],
+        host_name=meta[_HOST].strip() or instance.host,
         ip_addr=instance.host,
         status=status,
         overridden=override,
         port=port,
         secure_port=secure_port,
         country_id=_stored_number(meta, _COUNTRY, 1),
-        data_center=DataCenter(
-            center,
-            meta.get(_CENTER_CLASS, class_of(center)),
-            _within(meta, _CENTER_META),
-        ),
+        data_center=_stored_data_center(meta),
         renewal_s=_stored_number(meta, _RENEWAL, RENEWAL_S),
         duration_s=_stored_number(meta, _DURATION, DURATION_S),
         metadata={key: value for key, value in meta.items() if not key.startswith(PREFIX)}
@@ -514,23 +521,35 @@ def info_of_record(
     )
 
 
+def _stored_data_center(meta: dict[str, str]) -> DataCenter:
+    name = meta.get(_CENTER_NAME, DATA_CENTER)
+    if name == AMAZON:
+        return DataCenter(name, class_of(name), _within(meta, _CENTER_META))
+    # Java clients load the class that a response names, so pass on only Eureka's own classes. These
+    # classes have no metadata.
+    class_name = _OWN_CLASS if meta.get(_CENTER_CLASS) == _OWN_CLASS else _CLASS_OF_OTHERS
+    return DataCenter(name if name in _DATA_CENTERS else DATA_CENTER, class_name)
+
+
 def _within(meta: dict[str, str], prefix: str) -> dict[str, str]:
     return {
-        key.removeprefix(prefix): value for key, value in meta.items() if key.startswith(prefix)
+        key.removeprefix(prefix): value
+        for key, value in meta.items()
+        if key.startswith(prefix) and key != prefix
     }
 
 
-def _stored_number(meta: dict[str, str], key: str, default: int) -> int:
+def _stored_number(meta: dict[str, str], key: str, default: int, most: int = _INT_MAX) -> int:
     """Return an integer from the metadata, or ``default`` if the value is missing or invalid."""
     text = meta.get(key, "")
-    return int(text) if text.isascii() and text.isdigit() else default
+    return int(text) if _NUMBER.fullmatch(text) and 0 <= int(text) <= most else default
 
 
 def _ports_out(instance: Instance) -> tuple[Port, Port]:
     meta = instance.meta
     missing = meta.get(_NO_PORT, "").split(",")
-    port = Port(_stored_number(meta, _PORT, instance.port), _PORT not in meta)
-    secure = Port(_stored_number(meta, _SECURE_PORT, SECURE_PORT.number), False)
+    port = Port(_stored_number(meta, _PORT, instance.port, _PORT_MAX), _PORT not in meta)
+    secure = Port(_stored_number(meta, _SECURE_PORT, SECURE_PORT.number, _PORT_MAX), False)
     if SECURE in instance.ports:
         secure = Port(instance.ports[SECURE], True)
     return (
@@ -545,6 +564,8 @@ def _info_of_foreign_record(
     """Build a Eureka instance for a record that was not registered through the Eureka API."""
     instance = record.instance
     app = app_of(instance.service)
+    # Clients split a VIP address at commas, and each part could name another service.
+    address = app.lower().replace(",", "%2c")
     secure = instance.ports.get(SECURE) or instance.ports.get("https")
     metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
     for name, number in instance.ports.items():
@@ -573,8 +594,8 @@ def _info_of_foreign_record(
         metadata=metadata,
         texts={
             "homePageUrl": f"http://{join_host_port(instance.host, instance.port)}/",
-            "vipAddress": app.lower(),
-            "secureVipAddress": app.lower(),
+            "vipAddress": address,
+            "secureVipAddress": address,
         },
         updated_ms=record.since_ms,
     )

@@ -11,6 +11,7 @@ is reversible for ids from any API: ``instance_id_of(id_of(x)) == x`` and ``id_o
 
 import re
 from typing import Final
+from urllib.parse import quote
 
 from waypost._limits import ID_CHARS_MAX
 from waypost.errors import Invalid
@@ -41,8 +42,15 @@ def service_of(app: str) -> ServiceName:
 
 
 def app_of(service: ServiceName) -> str:
-    """Return the Eureka application name for a service."""
-    return dotted_name(service).upper()
+    """Return the Eureka application name for a service.
+
+    A few letters share their uppercase form with other letters, as "ß" does with "ss". They are
+    percent-encoded, so that one service cannot appear under the name of another.
+    """
+    name = dotted_name(service)
+    if name.upper().lower() != name:
+        name = "".join(each if each.upper().lower() == each else quote(each) for each in name)
+    return name.upper()
 
 
 def id_of(instance_id: str) -> InstanceId:
