@@ -14,6 +14,7 @@ node runs them only if it was started with ``--check-scripts``, and accepts them
 programs through the Consul API.
 """
 
+import contextlib
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal
@@ -43,6 +44,7 @@ from waypost.errors import Invalid
 from waypost.model import (
     Health,
     InstanceId,
+    InstanceKey,
     Revision,
     ServiceName,
     validate_instance_id,
@@ -235,6 +237,17 @@ def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
     if "a2a-version" in check.headers:
         return "a2a" if _GETS_TASK.search(check.body or check.target) else ""
     return "mcp" if check.headers.get("mcp-method") in ("server/discover", "initialize") else ""
+
+
+def alias_target(check: Check) -> InstanceKey:
+    """Return the service name and instance id that an alias check refers to.
+
+    The instance does not have to exist.
+    """
+    service, _, instance_id = check.target.rpartition("/")
+    with contextlib.suppress(Invalid):
+        service = validate_service(service)
+    return service, instance_id
 
 
 def _why_unlisted(state: CheckState) -> str:

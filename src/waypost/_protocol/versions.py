@@ -23,6 +23,10 @@ V3: Final = 3
 
 Its rules are:
 
+- A secured registry records the order in which services arrive on a node, and that order decides
+  between equal ids. A lock session can name the service of a check that it depends on.
+- In a secured registry, a claimed incarnation does not raise the shared counter. Raising the
+  cluster to this version repairs a counter that an earlier claim exhausted.
 - The outcomes that deduplicate a client's writes expire (see ``deduplication.EXPIRY_MS``).
 - Nodes share ``ReportSilence`` commands, and pause eviction while many providers are silent.
 """

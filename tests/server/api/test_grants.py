@@ -103,7 +103,6 @@ HTTP: dict[str, Sequence[Attempt]] = {
 }
 TAKEN = {"Name": "orders", "ID": "o-1", "Address": "127.6.6.6", "Port": 1}
 MACHINE = {"Node": "machine", "Address": "127.6.6.6"}
-OTHER_NAME = {"Name": "pay", "ID": "o-1", "Port": 1}
 KEYS = [
     {"Verb": "set", "Key": "orders/a", "Value": ""},
     {"Verb": "delete-tree", "Key": ""},
@@ -127,7 +126,6 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "PUT agent/service/register": [
         Attempt("change", "agent/service/register", TAKEN),
         Attempt("change", "agent/service/register?replace-existing-checks", TAKEN),
-        Attempt("change", "agent/service/register", OTHER_NAME),
     ],
     "PUT agent/service/deregister/{rest}": [Attempt("change", "agent/service/deregister/o-1")],
     "PUT agent/service/maintenance/{rest}": [
@@ -162,7 +160,6 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     "PUT catalog/register": [
         Attempt("change", "catalog/register", {**MACHINE, "Service": TAKEN}),
         Attempt("change", "catalog/register", MACHINE),
-        Attempt("change", "catalog/register", {**MACHINE, "Service": OTHER_NAME}),
         Attempt("change", "catalog/register", {**MACHINE, "Check": {"Name": "x"}}),
     ],
     "PUT catalog/deregister": [
@@ -364,8 +361,11 @@ class Stage:
 
 def is_refused(status: int, text: str) -> bool:
     """Whether all that was asked for was refused."""
-    return status == 403 or (
-        status == 200 and '"status":403' in text and '"status":200' not in text
+    is_unknown_check = status == 404 and "that the token may change the check" in text
+    return (
+        status == 403
+        or is_unknown_check
+        or (status == 200 and '"status":403' in text and '"status":200' not in text)
     )
 
 

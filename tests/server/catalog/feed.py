@@ -105,7 +105,8 @@ def check_invariants(catalog: Catalog) -> None:
         found: list[str] = []
         for instance_id, record in service.items():
             assert (record.instance.service, record.instance.id) == (name, instance_id)
-            assert 0 < record.instance.incarnation <= catalog.serial
+            assert record.instance.incarnation > 0
+            assert record.instance.incarnation <= catalog.serial or catalog.isolates_tenants
             assert 0 < record.revision <= service.revision
             assert record.since_ms <= catalog.now_ms
             assert service.rows[instance_id] == pack(record)

@@ -15,12 +15,15 @@ from waypost._protocol.commands import (
     Detach,
     Expire,
     LogBatch,
+    RaiseVersion,
     Refused,
     Register,
+    Secure,
     SetHealth,
     Suspect,
     Sweep,
 )
+from waypost._protocol.versions import V2, V3
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import digest, dump, load
@@ -884,3 +887,27 @@ def test_a_new_life_is_not_drained_by_what_was_said_to_the_old_one() -> None:
     feed.one(Register(instance(), "s-1"))
 
     assert feed.record().health == "passing"
+
+
+def test_claim_does_not_raise_the_counter_of_a_secured_registry() -> None:
+    feed = Feed()
+    feed.one(Secure("fingerprint"))
+    feed.one(Register(instance(incarnation=2**52)))
+    feed.attach()
+
+    assert feed.one(Register(instance("i-2"))) < 10
+    assert feed.one(Register(instance(), "s-1")) == 2**52 + 1
+
+
+def test_upgrade_repairs_an_exhausted_counter() -> None:
+    feed = Feed()
+    feed.catalog.version = V2
+    feed.one(Register(instance(incarnation=2**53 - 1)))
+    held = feed.one(Register(instance("i-2")))
+    feed.attach()
+
+    feed.one(RaiseVersion(V3))
+
+    assert feed.one(Register(instance("i-3"))) < 2**52
+    assert feed.one(Register(instance("i-2", incarnation=held), "s-1")) == held == 2**53
+    assert feed.one(Register(instance("i-2"))) == held + 1

@@ -98,7 +98,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.shows": lambda v: v.catalog.shows(SECRET) and SECRET,
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),
-    "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
+    "catalog.checks_on": lambda v: v.catalog.checks_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,
     "nodes.entries": lambda v: v.catalog.nodes.entries,
     "nodes.spellings": lambda v: v.catalog.nodes.spellings(SECRET),
@@ -109,7 +109,6 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "checks.instances": lambda v: v.catalog.checks.instances,
     "checks.revision_of": lambda v: v.catalog.checks.revision_of(SECRET) and SECRET,
     "checks.of_node": lambda v: [state.output for state in v.catalog.checks.of_node(SECRET)],
-    "checks.owners": lambda v: v.catalog.checks.owners(SECRET, SECRET),
     "keys.under": lambda v: v.catalog.keys.under(""),
     "keys.chunks_under": lambda v: [p for chunk in v.catalog.keys.chunks_under("") for p in chunk],
     "lock_sessions.all": lambda v: v.catalog.lock_sessions.all(),
@@ -134,6 +133,7 @@ SAME_FOR_ALL = {
     *("end_watch", "confirm_watch", "resume_watch"),
     *("catalog.now_ms", "catalog.mode", "catalog.spans_sites", "services.instance_count"),
     *("keys.revision_under", "keys.has_changed_under", "keys.nearest", "history.floor"),
+    "nodes.rank",
     *(f"{table}.revision" for table in TABLES if table != "services"),
 }
 """Members that return no stored entry. Adding one here needs a security review."""

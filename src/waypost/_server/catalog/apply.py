@@ -146,6 +146,8 @@ def run_encoded(catalog: Catalog, encoded: bytes) -> Outcome:
 
 
 def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
+    if catalog.version < V3 <= command.version:
+        instance_commands.repair_serial(catalog)
     catalog.version = max(catalog.version, command.version)
     return catalog.version
 

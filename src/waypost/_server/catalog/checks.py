@@ -162,6 +162,8 @@ def instance_moved(catalog: Catalog, instance: Instance, left: NodeName) -> None
 
     ``left`` is the previous node, or "" if the instance had none.
     """
+    if instance.node and catalog.isolates_tenants:
+        catalog.nodes.note_arrival(instance.node, instance.service, catalog.revision)
     catalog.nodes.moved((instance.service, instance.id), left, instance.node)
     if left:
         end_without_checks(catalog, left)

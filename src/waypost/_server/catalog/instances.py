@@ -1,9 +1,10 @@
 """Apply the commands that register, update, take over and deregister instances.
 
 Instance incarnations and session attachments come from one counter, as ``max(serial + 1, index)``.
-The result is usually the index of the log entry and is never reused. ``serial`` is the highest
-number so far. It includes incarnations claimed by clients, because after a data loss clients may
-hold incarnations that the registry no longer has.
+The result is usually the index of the log entry and is never reused. After a data loss, clients
+claim incarnations that the counter has not reached. In an open registry, such a claim raises the
+counter. In a secured one, it affects only its own instance, because all identities share the
+counter.
 
 Registering with checks is a separate command. Plain registrations thus have no extra cost, and an
 instance is never visible without its checks.
@@ -42,6 +43,19 @@ INCARNATION_MAX = 2**53 - 1
 
 All JSON parsers represent integers up to this value exactly (RFC 8259, section 6).
 """
+ASSIGNED_MAX = 2**54
+"""An upper bound on the incarnation of any registered instance.
+
+Cluster versions before 3 assigned numbers above ``INCARNATION_MAX`` after a claim of that value.
+Requests must be able to name these incarnations.
+"""
+CLAIM_MAX = 2**52
+"""The highest incarnation that a node passes on for an instance that does not already have it.
+
+Half of the range stays free, so that no claim can exhaust the incarnations that follow it.
+"""
+_REPAIRED_SERIAL = 2**48
+"""The value of a repaired counter. No registry reaches it by counting, so no number is reused."""
 WHY_DEREGISTERED = "deregistered"
 
 
@@ -70,7 +84,7 @@ def register(catalog: Catalog, command: Register) -> Outcome:
     elif not 0 < incarnation <= catalog.serial:
         if not 0 < incarnation <= INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
-        catalog.serial = incarnation
+        _accept_claim(catalog, incarnation)
     given = replace(given, service=service.name, incarnation=incarnation)
     health, why = command.health, command.why
     if given.node:
@@ -99,13 +113,15 @@ def _register_again(
     incarnation = given.incarnation
     if incarnation == 0:
         is_same = is_same_session and not (before.suspect and is_orphan(before))
-        incarnation = held.incarnation if is_same else catalog.next_serial()
+        incarnation = held.incarnation
+        if not is_same:
+            incarnation = max(catalog.next_serial(), incarnation + 1)
     elif incarnation < held.incarnation:
         return superseded(given.id, incarnation, held.incarnation)
-    elif incarnation > catalog.serial:
+    elif incarnation > max(catalog.serial, held.incarnation):
         if incarnation > INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
-        catalog.serial = incarnation
+        _accept_claim(catalog, incarnation)
     given = replace(given, incarnation=incarnation)
     # If the new metadata equals the stored metadata, reuse the stored dict. The new dict may have a
     # different key order, which would change the encoded record.
@@ -133,6 +149,26 @@ def _register_again(
     if session is not None:
         catalog.sessions.hold(session, service.name, held.id, catalog.services)
     return incarnation
+
+
+def _accept_claim(catalog: Catalog, incarnation: int) -> None:
+    """Advance the counter after a client claimed an incarnation above it."""
+    if catalog.isolates_tenants:
+        # A node claims the next serial number when an instance changes its address. Use that number
+        # up, so that it is not assigned again.
+        catalog.next_serial()
+    else:
+        catalog.serial = incarnation
+
+
+def repair_serial(catalog: Catalog) -> None:
+    """Lower a counter that a client's claim has raised to the end of its range.
+
+    Instances keep their incarnations. Attachments and identity generations are only compared for
+    equality, so the order does not matter for them.
+    """
+    if catalog.serial > CLAIM_MAX // 2:
+        catalog.serial = _REPAIRED_SERIAL
 
 
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:

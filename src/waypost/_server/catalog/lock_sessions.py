@@ -19,9 +19,10 @@ import msgspec
 
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
 from waypost._protocol.health_checks import NodeName
+from waypost._protocol.versions import V3
 from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on
+from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
 from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 
@@ -52,10 +53,8 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     table, revision = catalog.lock_sessions, catalog.revision
     lost = [each for each in depends_on(command) if _is_lost(catalog, command.node, each)]
     if lost:
-        return Refused(
-            Invalid.code,
-            f"The check {lost[0]!r} on node {command.node!r} is critical or does not exist. Fix "
-            "the check, or omit it from the lock session.",
+        return lost_check(
+            command.node, split_check(lost[0])[1] if catalog.version >= V3 else lost[0]
         )
     if not command.id or table.find(command.id) is not None:
         return Refused(
@@ -115,6 +114,15 @@ def end_without_checks(catalog: Catalog, node: NodeName) -> None:
             close_lock_session(catalog, CloseLockSession(lock_session_id))
 
 
+def lost_check(node: NodeName, check_id: str) -> Refused:
+    """Build the error for a new lock session that depends on a critical or unknown check."""
+    return Refused(
+        Invalid.code,
+        f"The check {check_id!r} on node {node!r} is critical or does not exist. Fix the check, or "
+        "omit it from the lock session.",
+    )
+
+
 def unknown_lock_session(lock_session_id: str) -> Refused:
     """Build the error for a command that refers to a closed or unknown lock session."""
     return Refused(
@@ -153,10 +161,12 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
     return 1
 
 
-def _is_lost(catalog: Catalog, node: NodeName, check_id: str) -> bool:
+def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
     """Return True if the given check is critical or does not exist.
 
     The check may belong to the node or to any instance on the node.
     """
-    found = catalog.check_on(node, check_id)
+    service, check_id = split_check(reference) if catalog.version >= V3 else (None, reference)
+    states = catalog.checks_on(node, check_id)
+    found = next((state for state in states if service in (None, state.service)), None)
     return found is None or found.status == "critical"

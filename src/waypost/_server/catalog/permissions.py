@@ -38,6 +38,7 @@ from waypost._protocol.commands import (
     SetHealth,
     Transact,
 )
+from waypost._protocol.health_checks import alias_target
 from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
 from waypost.errors import Denied, Invalid
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service, written_name
@@ -157,6 +158,7 @@ Commands that only admins may run are not listed.
 
 def what_it_does(command: Command | Operation) -> str:
     """Describe a command for an error message, for example "write the key 'a'"."""
+    targets = _mirrored(command)
     if isinstance(command, RegisterChecked):
         command = command.register
     names = [getattr(command, "service", ""), getattr(command, "key", "")]
@@ -167,7 +169,8 @@ def what_it_does(command: Command | Operation) -> str:
         return f"delete the keys under {shown}" if shown else "delete all keys"
     action = _ACTIONS.get(type(command), "perform this admin operation")
     # Commands for node checks have no service or key, so name "a node" as the target.
-    return action.format(shown or "a node")
+    action = action.format(shown or "a node")
+    return f"{action} with an alias check of {targets[0][:200]!r}" if targets else action
 
 
 # Services
@@ -246,7 +249,18 @@ def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportChe
     # A node check affects every service on the node, so require permission for all services.
     if not command.service:
         return covers_all(identity.grants.operate, "")
-    return _may_change(identity.grants, command.service)
+    return _may_change(identity.grants, command.service) and _may_mirror(identity, command)
+
+
+def _may_mirror(identity: Identity, command: Command) -> bool:
+    """Return True if the identity may see every service whose health its alias checks reveal."""
+    return all(_may_see(identity.grants, service) for service in _mirrored(command))
+
+
+def _mirrored(command: Command | Operation) -> list[ServiceName]:
+    checks = (command.check,) if isinstance(command, PutCheck) else ()
+    checks = command.checks if isinstance(command, RegisterChecked) else checks
+    return [alias_target(check)[0] for check in checks if check.kind == "alias"]
 
 
 def _may_operate_all(identity: Identity, _: object) -> bool:
@@ -295,7 +309,9 @@ def _may_drop_key(identity: Identity, command: DropKey) -> bool:
 
 COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], bool]]] = {
     Register: _may_register,
-    RegisterChecked: lambda who, command: _may_register(who, command.register),
+    RegisterChecked: lambda who, command: (
+        _may_register(who, command.register) and _may_mirror(who, command)
+    ),
     Deregister: lambda who, command: _may_change(who.grants, command.service),
     SetHealth: lambda who, command: _may_change(who.grants, command.service),
     Attach: lambda who, command: _may_use_session(who, command.session),

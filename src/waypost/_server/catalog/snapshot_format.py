@@ -26,6 +26,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
     24 Version  [24, cluster version]
+    9 Arrivals  [9, [[node, [revision, [service, ...]]], ...]]
     32 Mark     [32, revision at which windows last expired]
 
 The frames appear in this order:
@@ -35,7 +36,7 @@ The frames appear in this order:
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
-6. Checked, Checks, Nodes and Revisions.
+6. Checked, Checks, Nodes, Revisions and Arrivals.
 7. The history, which consists of Block frames and one Latest.
 
 At cluster version 1, a snapshot has version 7 and no Version frame, so that older builds can load
@@ -73,6 +74,7 @@ from waypost._server.catalog.tables.checks import CheckedInstance, States
 from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.catalog.tables.nodes import Arrivals
 from waypost._server.catalog.tables.ownership import Share, Thing
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
@@ -192,6 +194,10 @@ class _CheckRevisions(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=Fa
     rows: list[tuple[ServiceName, Revision]]
 
 
+class _Arrivals(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
+    rows: list[tuple[NodeName, Arrivals]]
+
+
 class _Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """The header of the key-value section, with its revisions, row counts and events."""
 
@@ -244,7 +250,7 @@ class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
     cluster_version: int
 
 
-_CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions
+_CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Owned
 _Payload = (
@@ -347,6 +353,7 @@ def _captured(
         version = VERSION_WITH_HISTORY if catalog.version == V1 else VERSION_WITH_CLUSTER_VERSION
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
+    arrivals = nodes.arrivals.copy()
     head = _SnapshotHead(
         MAGIC,
         version,
@@ -358,7 +365,7 @@ def _captured(
         len(catalog.sessions),
         len(origins),
         has_keyspace,
-        len(checked) + len(of_nodes) + len(entries) + len(revisions),
+        len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals),
         checks.revision,
         nodes.revision,
     )
@@ -371,6 +378,7 @@ def _captured(
         [_Mark(origins.mark)] if origins.mark else (),
         _service_frames(services),
         _check_frames(checked, of_nodes, entries, revisions),
+        map(_Arrivals, _batches(arrivals.items())),
         _history_frames(catalog.history) if with_history else (),
     )
 
@@ -691,6 +699,8 @@ class _Loader:
                     nodes.note_name(entry.name)
             case _CheckRevisions():
                 checks.revisions.update(payload.rows)
+            case _Arrivals():
+                nodes.arrivals.update(payload.rows)
 
     def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
         keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions

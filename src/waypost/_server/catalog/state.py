@@ -7,7 +7,7 @@ import msgspec
 from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode
-from waypost._protocol.versions import NEWEST
+from waypost._protocol.versions import NEWEST, V3
 from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
@@ -79,7 +79,7 @@ class Catalog:
     Invariants:
 
     - A record's session is open and lists the record in ``held``.
-    - No incarnation or attachment is greater than ``serial``.
+    - ``serial`` increases with every incarnation or attachment that the catalog assigns.
     - A lock session that holds a key is open.
     """
 
@@ -134,6 +134,14 @@ class Catalog:
             return "enforced"
         return "mixed" if self.trust.is_secured else "open"
 
+    @property
+    def isolates_tenants(self) -> bool:
+        """True if the rules apply that protect identities from each other.
+
+        An open registry does not need them, because every client may change everything.
+        """
+        return self.version >= V3 and self.mode != "open"
+
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Return True if the service is visible to the client. An empty name means all services."""
         return True
@@ -148,7 +156,7 @@ class Catalog:
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Return True if the client may see the details of a service's health checks.
 
-        An empty name means all services.
+        This is the case if the client may change the service. An empty name means node checks.
         """
         return True
 
@@ -194,17 +202,22 @@ class Catalog:
         checked = self.checks.instances.get(key_of(record))
         return (record.health, record.why) if checked is None else (checked.declared, checked.why)
 
+    def checks_on(self, node: NodeName, check_id: str) -> list[CheckState]:
+        """Return the checks with this id of a node and then of its instances, ordered by rank."""
+        # The check index may still list an instance that is being removed from the node. Use the
+        # node index to confirm that the instance is still on the node.
+        keys = [
+            key
+            for key in self.checks.owners(node, check_id)
+            if key in self.nodes.with_id(node, key[1])
+        ]
+        keys.sort(key=lambda key: (self.nodes.rank(node, key[0]), key))
+        of_instances = (self.checks.find(key, "", check_id) for key in keys)
+        return list(filter(None, (self.checks.find(("", ""), node, check_id), *of_instances)))
+
     def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
         """Find a check by id among the checks of a node and of its instances."""
-        of_node = self.checks.find(("", ""), node, check_id)
-        if of_node is not None:
-            return of_node
-        for key in sorted(self.checks.owners(node, check_id)):
-            # The check index may still list an instance that is being removed from the node. Use
-            # the node index to confirm that the instance is still on the node.
-            if key in self.nodes.with_id(node, key[1]):
-                return self.checks.find(key, "", check_id)
-        return None
+        return next(iter(self.checks_on(node, check_id)), None)
 
     def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:
         """Return a service's changes after a revision, or None if some may have been dropped."""
@@ -247,6 +260,7 @@ class Catalog:
         copy = Catalog(self.history, version=self.version)
         copy.revision, copy.now_ms, copy.serial = self.revision, self.now_ms, self.serial
         copy.services, copy.sessions = self.services.overlaid(), self.sessions
+        copy.identities, copy.trust = self.identities, self.trust
         copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()
         return copy
 

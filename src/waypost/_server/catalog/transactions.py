@@ -262,7 +262,8 @@ def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:
 
 def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
     """Find the instance on a node that has one of the given ids."""
-    found = min((key for each in ids for key in catalog.nodes.with_id(node, each)), default=None)
+    keys = [key for each in ids for key in catalog.nodes.with_id(node, each)]
+    found = min(keys, key=lambda key: (catalog.nodes.rank(node, key[0]), key), default=None)
     return None if found is None else catalog.services.record(found)
 
 

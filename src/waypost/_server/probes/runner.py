@@ -31,9 +31,9 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import Command, Outcome, ReapCheck, ReportCheck, encode_part
-from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
-from waypost._server.catalog.tables.lock_sessions import depends_on
-from waypost._server.probes.alias import result_of_alias, target_of
+from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, alias_target
+from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
+from waypost._server.probes.alias import result_of_alias
 from waypost._server.probes.assignment import from_outside, owner_of, required_node
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
@@ -235,7 +235,7 @@ class CheckRunner:
                 self._arm_ttl(entry)
             elif check.kind != "manual":
                 if check.kind == "alias":
-                    entry.follows, _ = target_of(check)
+                    entry.follows, _ = alias_target(check)
                     self._aliases.setdefault(entry.follows, set()).add(entry)
                 spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
                 self._probe_in(entry, self._random.random() * spread_s)
@@ -493,9 +493,10 @@ class CheckRunner:
         if not service:
             return False
         node = catalog.services.record((service, instance_id)).instance.node
+        references = {check_id, bound_check(service, check_id)}
         for name in catalog.lock_sessions.dependent.get(node, ()):
             lock_session = catalog.lock_sessions.find(name)
-            if lock_session is not None and check_id in depends_on(lock_session):
+            if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
                 return False
         return self._node.eviction_pause.keeps(entry.key, only_as_last_resort=True)
 

@@ -246,7 +246,7 @@ async def test_a_wrong_last_event_id_is_named(world: World) -> None:
         (b'{"host":"h","port":1,"health":"fine"}', "health"),
         (b'{"host":"h","port":1,"why":"' + b"x" * 513 + b'"}', "why"),
         (b'{"host":"h","port":1,"incarnation":-1}', "incarnation"),
-        (b'{"host":"h","port":1,"incarnation":9007199254740992}', "incarnation"),
+        (b'{"host":"h","port":1,"incarnation":18014398509481985}', "incarnation"),
         (b'{"host":"h","port":1,"incarnation":1' + b"0" * 400 + b"}", "incarnation"),
         (b'{"host":"h","prot":1}', "prot"),
         (b'{"host":"h","port":1,"Ttl":1}', "Ttl"),

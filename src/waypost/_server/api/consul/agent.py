@@ -10,10 +10,14 @@ request to ``/v1/agent`` refers to is the first of these that applies:
 
 A request can only read and change the services and checks on its own node. A service is written in
 a single log entry together with its node and its checks.
+
+Clients with different tokens share a node, so an id is unique only among the services that one
+client may change. A lookup prefers those services, and a registration ignores all others.
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -42,7 +46,14 @@ from waypost._server.api.consul.bodies import (
     wanted,
 )
 from waypost._server.api.consul.call import Call, encode_json, is_here
-from waypost._server.api.consul.catalog_view import MAINTENANCE, NodesView, services_on
+from waypost._server.api.consul.catalog_view import (
+    MAINTENANCE,
+    NodesView,
+    may_change,
+    precedence,
+    put_by_id,
+    services_on,
+)
 from waypost._server.api.consul.errors import PLAIN, ConsulError
 from waypost._server.api.consul.filters import CHECK_FIELDS, SERVICE_FIELDS
 from waypost._server.api.consul.names import (
@@ -54,7 +65,7 @@ from waypost._server.api.consul.names import (
 )
 from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.catalog_reader import CatalogReader, check_on
 from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"
@@ -101,22 +112,34 @@ class Agent:
         )
 
     def records(self) -> list[Record]:
-        """Return the services on the node, ordered by service id."""
+        """Return the services on the node, in order of precedence."""
         catalog = self._call.reads.catalog
         found = [
             (catalog.service(service) or {})[instance_id]
             for service, instance_id in catalog.nodes.on(self.node)
         ]
-        return sorted(found, key=lambda record: service_id_of(record.instance))
+        return sorted(found, key=partial(precedence, catalog))
 
     def find(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id on the node, or None."""
         found = services_on(self._call.reads.catalog, self.node, service_id)
         return found[0] if found else None
 
-    def find_check(self, check_id: str) -> CheckState | None:
-        """Return the node check or service check with this id on the node, or None."""
-        return self._call.reads.catalog.check_on(self.node, check_id)
+    async def find_latest(self, service_id: str) -> Record | None:
+        """Return the instance with this Consul service id that the client wants to change, or None.
+
+        This server may be lagging behind the leader. If the client has no such instance, wait until
+        the server is up to date and look again.
+        """
+        record = self.find(service_id)
+        if record is None or not may_change(self._call.reads.catalog, record):
+            await self._call.make_certain()
+            record = self.find(service_id)
+        return record
+
+    def find_own_check(self, check_id: str) -> CheckState | None:
+        """Return the check with this id on the node if the client may change it, or None."""
+        return own_check(self._call.reads.catalog, self.node, check_id)
 
     def named(self, name: str) -> list[Record]:
         """Return the instances of the named service that run on this node.
@@ -162,6 +185,21 @@ def instance_id(
     if held is None:
         return service_id if is_alone else qualified
     return service_id if _is_same_service(held.instance, service_id, node) else qualified
+
+
+def own_check(catalog: CatalogReader, node: str, check_id: str) -> CheckState | None:
+    """Return the check with this id on a node if the client may change it, or None."""
+    state = check_on(catalog, node, check_id)
+    return state if state is not None and catalog.shows_checks(state.service) else None
+
+
+def displaced(catalog: CatalogReader, node: str, want: WantedService) -> list[Command]:
+    """Return the commands that remove the client's other services with the same id on a node."""
+    return [
+        Deregister(each.instance.service, each.instance.id)
+        for each in services_on(catalog, node, want.service_id)
+        if each.instance.service != want.service and may_change(catalog, each)
+    ]
 
 
 def _is_same_service(instance: Instance, service_id: str, node: str) -> bool:
@@ -233,18 +271,17 @@ async def services(call: Call) -> BufferedResponse:
     test = call.filter(SERVICE_FIELDS)
     view = call.view()
     found = [view.agent_service(record) for record in Agent(call).records()]
-    return call.plain({each["ID"]: each for each in found if test is None or test(each)})
+    return call.plain(_keyed_by("ID", filter(test, found)))
 
 
 async def checks(call: Call) -> BufferedResponse:
     """Return the node's own checks and those of its services, keyed by check id."""
     test = call.filter(CHECK_FIELDS)
     agent, view = Agent(call), call.view()
-    found = list(view.stored_node_checks(agent.node))
-    for record in agent.records():
-        found += view.own_checks(record)
-    found.sort(key=lambda each: each["CheckID"])
-    return call.plain({each["CheckID"]: each for each in found if test is None or test(each)})
+    found = [each for record in agent.records() for each in view.own_checks(record)]
+    of_node = view.stored_node_checks(agent.node)
+    found = of_node + found if call.reads.catalog.shows_checks("") else found + of_node
+    return call.plain(_keyed_by("CheckID", filter(test, found)))
 
 
 async def service(call: Call) -> BufferedResponse:
@@ -291,6 +328,13 @@ async def health_by_name(call: Call) -> BufferedResponse:
     shown = [_aggregated(call, record) for record in records]
     worst = max((each["AggregatedStatus"] for each in shown), key=list(_CODES).index)
     return _health_response(call, _CODES[worst], worst, shown)
+
+
+def _keyed_by(field: str, entries: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    keyed: dict[str, Any] = {}
+    for entry in entries:
+        put_by_id(keyed, entry[field], entry)
+    return dict(sorted(keyed.items()))
 
 
 def _member(name: str, address: str, datacenter: str) -> dict[str, Any]:
@@ -372,7 +416,7 @@ async def register_service(call: Call) -> BufferedResponse:
         # A check id that the client chose may already belong to another service on the node, so
         # search the whole node for an existing check.
         if held is None and (form.checkid or form.id):
-            held = agent.find_check(check.id)
+            held = agent.find_own_check(check.id)
         commands += put_check(held, (want.service, instance_id, ""), check, form)
         given.add(check.id)
     if call.query.is_set("replace-existing-checks"):
@@ -380,9 +424,7 @@ async def register_service(call: Call) -> BufferedResponse:
             DropCheck(want.service, instance_id, "", check_id)
             for check_id in sorted(known.keys() - given)
         ]
-    moved = agent.find(want.service_id)
-    if moved is not None and moved.instance.service != want.service:
-        commands.append(Deregister(moved.instance.service, moved.instance.id))
+    commands += displaced(call.reads.catalog, agent.node, want)
     await call.write(commands, may_be_gone=True)
     return BufferedResponse.of()
 
@@ -390,7 +432,7 @@ async def register_service(call: Call) -> BufferedResponse:
 async def deregister_service(call: Call) -> BufferedResponse:
     """Remove a service and its checks from the node."""
     agent = Agent(call)
-    record = await _require_record(call, agent, call.rest)
+    record = await _require_record(agent, call.rest)
     instance = record.instance
     commands: list[Command] = [Deregister(instance.service, instance.id)]
     if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
@@ -404,7 +446,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     is_on, reason = _enable(call, "service")
     if not call.rest:
         raise ConsulError(400, "Missing service ID")
-    record = await _require_record(call, Agent(call), call.rest)
+    record = await _require_record(Agent(call), call.rest)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
     if is_on:
@@ -440,16 +482,9 @@ async def node_maintenance(call: Call) -> BufferedResponse:
     return BufferedResponse.of()
 
 
-async def _require_record(call: Call, agent: Agent, service_id: str) -> Record:
-    """Return the instance with this service id on the node, or raise a 404 error.
-
-    This server may be lagging behind the leader. If the instance is not found, wait until the
-    server is up to date and look again before raising the error.
-    """
-    record = agent.find(service_id)
-    if record is None:
-        await call.make_certain()
-        record = agent.find(service_id)
+async def _require_record(agent: Agent, service_id: str) -> Record:
+    """Return the instance with this service id on the node, or raise a 404 error."""
+    record = await agent.find_latest(service_id)
     if record is None:
         raise ConsulError(
             404,
@@ -570,10 +605,7 @@ async def register_check(call: Call) -> BufferedResponse:
     agent = Agent(call)
     service, instance_id, node = "", "", agent.node
     if form.serviceid:
-        record = agent.find(form.serviceid)
-        if record is None:
-            await call.make_certain()
-            record = agent.find(form.serviceid)
+        record = await agent.find_latest(form.serviceid)
         if record is None:
             raise ConsulError(404, f'ServiceID "{form.serviceid[:200]}" does not exist')
         service, instance_id, node = record.instance.service, record.instance.id, ""
@@ -582,7 +614,7 @@ async def register_check(call: Call) -> BufferedResponse:
     commands: list[Command] = []
     if node and not (agent.is_server or agent.is_registered):
         commands.append(PutNode(NodeEntry(node, agent.address)))
-    commands += put_check(agent.find_check(check_id), (service, instance_id, node), check, form)
+    commands += put_check(agent.find_own_check(check_id), (service, instance_id, node), check, form)
     await call.write(commands)
     return BufferedResponse.of()
 
@@ -614,15 +646,19 @@ async def update_check(call: Call) -> BufferedResponse:
 
 
 async def _require_check(call: Call, agent: Agent) -> CheckState:
-    state = agent.find_check(call.rest)
+    """Return the client's check with the requested id, or raise a 404 error.
+
+    Clients register again after a 404, so another client's check must not turn it into a 403.
+    """
+    state = agent.find_own_check(call.rest)
     if state is None:
         await call.make_certain()
-        state = agent.find_check(call.rest)
+        state = agent.find_own_check(call.rest)
     if state is None:
         raise ConsulError(
             404,
             f'Unknown check ID "{call.rest[:200]}". Ensure that the check ID is passed, not the '
-            "check name.",
+            "check name, and that the token may change the check.",
         )
     return state
 

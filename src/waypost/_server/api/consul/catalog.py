@@ -23,7 +23,7 @@ from waypost._protocol.commands import (
     Register,
 )
 from waypost._protocol.health_checks import NodeEntry, validate_node
-from waypost._server.api.consul.agent import instance_id
+from waypost._server.api.consul.agent import displaced, instance_id, own_check
 from waypost._server.api.consul.bodies import (
     CheckForm,
     ServiceForm,
@@ -33,7 +33,7 @@ from waypost._server.api.consul.bodies import (
     without_odd_weights,
 )
 from waypost._server.api.consul.call import Call, encode_array, encode_json, encode_object
-from waypost._server.api.consul.catalog_view import CatalogView, services_on
+from waypost._server.api.consul.catalog_view import CatalogView, may_change, put_by_id, rank_of
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import (
     FLAT_FIELDS,
@@ -48,6 +48,7 @@ from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
+from waypost._server.registry.reads.catalog_reader import check_on
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 from waypost.model import dotted_name
@@ -124,7 +125,9 @@ async def node(call: Call) -> AsgiResponse:
         if shown is None:
             return [b"null"]
         start = b'{"Node":%b,"Services":{' % encode_json(shown)
-        by_id = {key: each async for key, each in cooperatively(services)}
+        by_id: dict[str, msgspec.Raw] = {}
+        async for key, each in cooperatively(services):
+            put_by_id(by_id, key, each)
         return await encode_object(by_id.items(), start, b"}}")
 
     return await call.reply_shared(index, build, call.state.checks)
@@ -156,10 +159,11 @@ async def _on_node(
     own = [each["Service"] for each in view.server_entries() if each["Node"]["Node"] == name]
     found = [
         (each["ID"], msgspec.Raw(encode_json(each)))
-        async for each in cooperatively(chain(map(view.service, records), own))
+        async for each in cooperatively(chain(own, map(view.service, records)))
         if test is None or test(each)
     ]
-    node = view.nodes.shown(name, records[0].instance.host if records else "")
+    owner = min(records, key=partial(rank_of, call.reads.catalog), default=None)
+    node = view.nodes.shown(name, "" if owner is None else owner.instance.host)
     return node, await sorted_cooperatively(found, itemgetter(0))
 
 
@@ -226,7 +230,8 @@ async def register(call: Call) -> BufferedResponse:
 async def deregister(call: Call) -> BufferedResponse:
     """Remove a service, a check, or a node with all of its services and checks.
 
-    The request also succeeds if the target does not exist.
+    The request also succeeds if the target does not exist. A client that shares the node or the id
+    with others removes only the part that it may change.
     """
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)
@@ -236,14 +241,15 @@ async def deregister(call: Call) -> BufferedResponse:
     catalog = call.reads.catalog
     commands: list[Command] = []
     if form.checkid and not form.serviceid:
-        held = catalog.check_on(form.node, form.checkid)
+        held = check_on(catalog, form.node, form.checkid)
         if held is not None:
             commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
     else:
         records = await call.state.on_node(form.node, form.serviceid)
-        commands = [Deregister(each.instance.service, each.instance.id) for each in records]
+        own = [each for each in records if may_change(catalog, each)]
+        commands = [Deregister(each.instance.service, each.instance.id) for each in own or records]
         is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
-        if not form.serviceid and is_known:
+        if not form.serviceid and is_known and (not own or is_allowed(DropNode(form.node))):
             commands.append(DropNode(form.node))
     await call.write(commands, may_be_gone=True)
     return call.plain(True)
@@ -261,13 +267,8 @@ def _service_commands(
     records = catalog.service(want.service) or {}
     name = instance_id(records, want.service_id, form.node, is_alone=False)
     address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
-    commands: list[Command] = [
-        Deregister(each.instance.service, each.instance.id)
-        for each in services_on(catalog, form.node, want.service_id)
-        if each.instance.service != want.service
-    ]
     placed[want.service_id] = want.service, name
-    return [*commands, Register(want.instance(name, form.node, address))]
+    return [*displaced(catalog, form.node, want), Register(want.instance(name, form.node, address))]
 
 
 async def _check_commands(
@@ -275,7 +276,8 @@ async def _check_commands(
 ) -> list[Command]:
     """Return the commands that attach a check to a service or node.
 
-    Check ids are unique per node, so the check is removed from any previous owner.
+    Check ids are unique per node, so the check is removed from any previous owner that the client
+    may change.
     """
     check_id = form.checkid or form.id or form.name
     if not check_id:
@@ -294,7 +296,7 @@ async def _check_commands(
     status = read_status(form.status, "critical")
     check = reported_check(form, check_id)
     put = PutCheck(service, instance, of_node, check, status, form.output)
-    before = call.reads.catalog.check_on(node, check_id)
+    before = own_check(call.reads.catalog, node, check_id)
     if before is None or (before.service, before.id, before.node) == (service, instance, of_node):
         return [put]
     return [DropCheck(before.service, before.id, before.node, check_id), put]

@@ -17,6 +17,7 @@ Consul's maintenance mode. As a result, ``?passing`` returns the same instances 
 import ipaddress
 import uuid
 from collections.abc import Iterable, Mapping
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -118,9 +119,12 @@ class NodesView:
         """Return a sorted (name, fallback address) pair for every node."""
         catalog = self._catalog
         found = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
+        ranks = dict.fromkeys(found, -1)
         records = chain.from_iterable(map(catalog.records, catalog.service_names()))
         async for record in cooperatively(records):
-            found.setdefault(node_of(record.instance), record.instance.host)
+            name, rank = node_of(record.instance), rank_of(catalog, record)
+            if name not in ranks or rank < ranks[name]:
+                found[name], ranks[name] = record.instance.host, rank
         return await sorted_cooperatively(found.items())
 
 
@@ -131,14 +135,47 @@ def has_meta(catalog: CatalogReader, name: NodeName, wanted: Mapping[str, str]) 
     return all(meta.get(key) == value for key, value in wanted.items())
 
 
+def rank_of(catalog: CatalogReader, record: Record) -> int:
+    """Return an instance's rank on its node. An unregistered node has the address of the lowest.
+
+    An instance without a node comes first, because its node is named after its address.
+    """
+    instance = record.instance
+    return catalog.nodes.rank(instance.node, instance.service) if instance.node else -1
+
+
+def may_change(catalog: CatalogReader, record: Record) -> bool:
+    """Return True if the client may change an instance."""
+    return catalog.shows_checks(record.instance.service)
+
+
+def precedence(catalog: CatalogReader, record: Record) -> tuple[bool, int]:
+    """Return a sort key that puts the instances that the client may change first, then by rank."""
+    return not may_change(catalog, record), rank_of(catalog, record)
+
+
+def put_by_id(keyed: dict[str, Any], key: str, entry: object) -> None:
+    """Add a rendered service or check under its id, or under a numbered key if the id is taken.
+
+    Services with different tokens can use the same id on a node, and must not hide each other.
+    """
+    while key in keyed:
+        key = f"{key}#{len(keyed)}"
+    keyed[key] = entry
+
+
 def services_on(catalog: CatalogReader, node: NodeName, service_id: str) -> list[Record]:
-    """Return the instances with this Consul service id on a node. There is usually just one."""
+    """Return the instances with this Consul service id on a node, in order of precedence.
+
+    There is usually just one, but clients with different tokens may have chosen the same id.
+    """
     found = [
         (catalog.service(service) or {})[instance_id]
         for instance_id in (qualified_id(service_id, node), service_id)
         for service, _ in catalog.nodes.with_id(node, instance_id)
     ]
-    return [record for record in found if service_id_of(record.instance) == service_id]
+    found = [record for record in found if service_id_of(record.instance) == service_id]
+    return sorted(found, key=partial(precedence, catalog))
 
 
 def tagged(address: str) -> dict[str, str]:

@@ -18,7 +18,7 @@ from waypost._server.api.consul.catalog_view import SERF
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
-from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.catalog.tables.lock_sessions import LockSession, split_check
 from waypost._server.registry.chunking import sorted_cooperatively
 from waypost.errors import Invalid, UnknownLockSession
 
@@ -73,7 +73,7 @@ class SessionView(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def session_view(lock_session: LockSession) -> SessionView:
-    checks = [ServiceCheckView(check_id) for check_id in lock_session.service_checks]
+    checks = [ServiceCheckView(split_check(each)[1]) for each in lock_session.service_checks]
     return SessionView(
         lock_session.id,
         lock_session.name,
@@ -81,7 +81,7 @@ def session_view(lock_session: LockSession) -> SessionView:
         lock_session.lock_delay_ms * 1_000_000,
         lock_session.behavior,
         format_duration(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
-        list(lock_session.node_checks),
+        [split_check(each)[1] for each in lock_session.node_checks],
         checks or None,
         lock_session.created,
         lock_session.created,

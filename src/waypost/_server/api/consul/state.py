@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Hashable
+from functools import partial
 
 from waypost._protocol.health_checks import NodeName
 from waypost._server.api.consul.blocking_queries import (
@@ -15,7 +16,7 @@ from waypost._server.api.consul.blocking_queries import (
     service_index,
     tags_digest,
 )
-from waypost._server.api.consul.catalog_view import CatalogView, services_on
+from waypost._server.api.consul.catalog_view import CatalogView, may_change, precedence, services_on
 from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
 from waypost._server.api.http_server.shared import SharedResponses, Version
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
@@ -89,9 +90,11 @@ class ConsulState:
     async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
         """Return the instances on a node, optionally only those with the given service id.
 
-        An instance without a node name belongs to the node that is named after its host.
+        An instance without a node name belongs to the node that is named after its host. The
+        result is in order of precedence.
         """
-        if service_id and (found := services_on(self.reads.catalog, name, service_id)):
+        found = services_on(self.reads.catalog, name, service_id) if service_id else []
+        if found and may_change(self.reads.catalog, found[0]):
             return found
         nameless = await self._hosts.find(name)
         catalog = self.reads.catalog
@@ -99,8 +102,11 @@ class ConsulState:
             each async for each in cooperatively(nameless) if catalog.shows(each.instance.service)
         ]
         if service_id:
-            return [each for each in nameless if each.instance.id == service_id]
-        return [*await self.named_on(name), *nameless]
+            found += [each for each in nameless if each.instance.id == service_id]
+        else:
+            found = [*await self.named_on(name), *nameless]
+        ordered = await sorted_cooperatively(found, partial(precedence, catalog))
+        return [record async for record in cooperatively(ordered)]
 
     async def named_on(self, name: NodeName) -> list[Record]:
         """Return the instances that name a node, sorted by service and id."""

@@ -100,7 +100,8 @@ class CatalogView:
 
         If the node was registered with an address, return that address. The addresses of the node's
         instances are only used as a fallback, because an instance may run in a container with a
-        different address.
+        different address. Only the service that came first counts, because any service may name the
+        node.
         """
         reads = self._reads
         written = self._registered_name(name)
@@ -113,8 +114,12 @@ class CatalogView:
             for node, address in self._members().items()
             if node.lower() == name
         ]
-        on_it = reads.catalog.nodes.each_on(written)
-        return own or sorted({reads.record(*key).instance.host for key in on_it})
+        nodes = reads.catalog.nodes
+        ranks = {key: nodes.rank(written, key[0]) for key in nodes.each_on(written)}
+        best = min(ranks.values(), default=0)
+        return own or sorted(
+            {reads.record(*key).instance.host for key in ranks if ranks[key] == best}
+        )
 
     def meta_of_node(self, name: str) -> Mapping[str, str]:
         """Return the metadata of a node."""
@@ -160,7 +165,7 @@ class CatalogView:
 
     def _registered_name(self, name: str) -> str:
         """Return the node's name in its registered letter case, or "" if it is unknown."""
-        return max(self._reads.catalog.nodes.spellings(name), default="")
+        return next(iter(self._reads.catalog.nodes.spellings(name)), "")
 
 
 def _address_of(record: Record) -> list[bytes]:

@@ -48,7 +48,7 @@ from waypost._protocol.health_checks import (
 from waypost._protocol.json_views import InstanceView
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
-from waypost._server.catalog.instances import INCARNATION_MAX
+from waypost._server.catalog.instances import ASSIGNED_MAX
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model import (
     TTL_MS_DEFAULT,
@@ -153,7 +153,7 @@ Incarnation = Annotated[
     _documented(
         "The incarnation of the instance that the request applies to, or 0 for any.",
         minimum=0,
-        maximum=INCARNATION_MAX,
+        maximum=ASSIGNED_MAX,
     ),
 ]
 Why = Annotated[
@@ -676,9 +676,9 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 
 def check_incarnation(incarnation: int) -> None:
     """Raise ``Invalid`` if the incarnation is out of range."""
-    if not 0 <= incarnation <= INCARNATION_MAX:
+    if not 0 <= incarnation <= ASSIGNED_MAX:
         raise Invalid(
-            f"The incarnation is {incarnation}, but must be between 0 and {INCARNATION_MAX}. Use "
+            f"The incarnation is {incarnation}, but must be between 0 and {ASSIGNED_MAX}. Use "
             "the value that the registration returned, or omit it.",
             field="incarnation",
         )

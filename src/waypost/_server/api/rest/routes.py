@@ -32,7 +32,7 @@ from waypost._server.api.rest.bodies import (
 from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Operation, Parameter
-from waypost._server.catalog.instances import INCARNATION_MAX
+from waypost._server.catalog.instances import ASSIGNED_MAX
 from waypost._server.registry.diagnostics.overview import ConsensusReport, Graph, SampledCalls
 
 SERVICES_PATH: Final = "/api/v1/services"
@@ -42,7 +42,7 @@ _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
 _INCARNATION: Final = Parameter(
     "incarnation",
     "Only apply the request to this incarnation of the instance.",
-    {"type": "integer", "minimum": 0, "maximum": INCARNATION_MAX},
+    {"type": "integer", "minimum": 0, "maximum": ASSIGNED_MAX},
 )
 
 _CONDITIONS: Final = (

@@ -6,13 +6,14 @@ import msgspec
 
 from waypost._protocol.commands import OpenLockSession
 from waypost._protocol.health_checks import NodeName
-from waypost.model import Revision
+from waypost.model import Revision, ServiceName
 
 ALIVE: Final = "serfHealth"
 """The id of the liveness check that Consul adds to every node.
 
 Waypost treats this check as always passing.
 """
+_BOUND: Final = "\0"
 _DELAYS_RETAINED_MIN: Final = 64
 """The number of stored lock delays above which expired delays are removed.
 
@@ -100,7 +101,22 @@ class LockSessionTable:
         self._delays.update(delays)
 
 
+def bound_check(service: ServiceName, check_id: str) -> str:
+    """Return a reference to a check of one service, or of the node if ``service`` is empty.
+
+    A plain id refers to the check of any service on the node, so another service could end a lock
+    session by adding a critical check with that id. Neither part can contain the separator.
+    """
+    return f"{service}{_BOUND}{check_id}"
+
+
+def split_check(reference: str) -> tuple[ServiceName | None, str]:
+    """Return the service and the id of a check reference. The service is None for a plain id."""
+    service, separator, check_id = reference.rpartition(_BOUND)
+    return service if separator else None, check_id
+
+
 def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
-    """Return the ids of the node and service checks whose failure ends a lock session."""
+    """Return references to the node and service checks whose failure ends a lock session."""
     checks = (*lock_session.node_checks, *lock_session.service_checks)
     return [each for each in checks if each != ALIVE]

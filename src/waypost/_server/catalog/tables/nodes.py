@@ -1,24 +1,50 @@
 """The table of nodes, with an index of the instances on each node."""
 
 from collections.abc import Iterator
+from typing import Final
+
+import msgspec
 
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._server.catalog.overlay import overlay
 from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
+
+ARRIVALS_MAX: Final = 16
+"""The maximum number of services whose order of arrival is recorded per node.
+
+A service keeps its place while it is away, so the limit bounds the memory of a long-lived node.
+"""
+
+
+class Arrivals(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The order in which services first registered on a node. The first service owns the node.
+
+    Any service may name any node, so the order decides between conflicting ids and addresses. A
+    service keeps its place until the node has no instances, so a restart does not lose it.
+    """
+
+    revision: Revision = 0
+    """The revision at which the node got its first instance, or 0 if that was not recorded."""
+    services: tuple[ServiceName, ...] = ()
+
+
+_UNRECORDED: Final = Arrivals()
 
 
 class NodeTable:
     """The registered nodes, and an index of the instances on each node.
 
     Invariant: ``_on`` contains exactly the instances that name a node, and has no empty entries.
+    Every node in ``arrivals`` is in ``_on``.
     """
 
-    __slots__ = ("_capitalised", "_on", "entries", "revision")
+    __slots__ = ("_capitalised", "_on", "arrivals", "entries", "revision")
 
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
         self.revision: Revision = 0
         """The revision of the latest change to any node entry, including removals."""
+        self.arrivals: dict[NodeName, Arrivals] = {}
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
         self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
         """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
@@ -46,10 +72,32 @@ class NodeTable:
         """Return True if the node has at least one instance."""
         return name in self._on
 
+    def rank(self, name: NodeName, service: ServiceName) -> int:
+        """Return a service's place on a node. The owner has rank 0, and unrecorded services tie."""
+        services = self.arrivals.get(name, _UNRECORDED).services
+        return services.index(service) if service in services else ARRIVALS_MAX
+
+    def note_arrival(self, name: NodeName, service: ServiceName, revision: Revision) -> None:
+        """Record that an instance of a service is about to be added to a node."""
+        known = self.arrivals.get(name)
+        if known is None:
+            present = sorted({each for each, _ in self.each_on(name)})[:ARRIVALS_MAX]
+            known = Arrivals(0 if present else revision, tuple(present))
+        if service not in known.services and len(known.services) < ARRIVALS_MAX:
+            known = Arrivals(known.revision, (*known.services, service))
+        self.arrivals[name] = known
+
     def spellings(self, folded: NodeName) -> list[NodeName]:
-        """Return the sorted names of the known nodes whose lowercase name equals ``folded``."""
+        """Return the known nodes whose lowercase name equals ``folded``, best match first.
+
+        A registered node precedes one that only instances name, and an older node precedes a newer.
+        """
         names = (*self._capitalised.get(folded, ()), folded)
-        return sorted(name for name in names if name in self.entries or name in self._on)
+        known = [name for name in names if name in self.entries or name in self._on]
+        return sorted(sorted(known, reverse=True), key=self._seniority)
+
+    def _seniority(self, name: NodeName) -> Revision:
+        return -1 if name in self.entries else self.arrivals.get(name, _UNRECORDED).revision
 
     def note_name(self, name: NodeName) -> None:
         """Update the case-insensitive index after a node was added or removed."""
@@ -64,7 +112,7 @@ class NodeTable:
     def overlaid(self) -> "NodeTable":
         copy = NodeTable()
         copy.entries, copy.revision = overlay(self.entries), self.revision
-        copy._on = overlay(self._on, overlay)
+        copy._on, copy.arrivals = overlay(self._on, overlay), overlay(self.arrivals)
         return copy
 
     def moved(self, key: InstanceKey, before: NodeName, node: NodeName) -> None:
@@ -80,6 +128,7 @@ class NodeTable:
                 left[instance_id] = others
             elif not left:
                 del self._on[before]
+                self.arrivals.pop(before, None)
                 self.note_name(before)
         if node:
             there = self._on.setdefault(node, {})

@@ -7,18 +7,19 @@ misses two cases:
 - A registration without checks keeps the existing checks, which would still probe the old process.
 
 A registration from a different address is therefore treated as a new process. The decision is
-written into the command, so nodes of all versions apply it identically.
+written into the command, so nodes of all versions apply it identically. A claim of an
+implausibly high incarnation is dropped in the same way, before it can raise the shared counter.
 """
 
-import msgspec
+from msgspec.structs import replace
 
 from waypost._protocol.commands import Register, RegisterChecked
-from waypost._server.catalog.instances import INCARNATION_MAX, superseded
+from waypost._server.catalog.instances import CLAIM_MAX, INCARNATION_MAX, superseded
 from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.writes.errors import unwrap
-from waypost.model import InstanceId, ServiceName
+from waypost.model import Instance, InstanceId, ServiceName
 
 
 def validate_incarnation(
@@ -39,18 +40,31 @@ def with_new_incarnation(
     """Assign a new incarnation and drop the old checks if the instance's address has changed."""
     register = command if isinstance(command, Register) else command.register
     given = register.instance
+    if given.incarnation > CLAIM_MAX and not _is_reached(catalog, given):
+        unclaimed = replace(register, instance=replace(given, incarnation=0))
+        is_plain = isinstance(command, Register)
+        return with_new_incarnation(
+            catalog, unclaimed if is_plain else replace(command, register=unclaimed)
+        )
     service = None if given.incarnation else catalog.services.by_name.get(given.service)
     row = None if service is None else service.rows.get(given.id)
     if row is None or has_address_of(row, given):
         return command
-    newest = max(catalog.serial, catalog.revision)
+    before = unpack(row)
+    newest = max(catalog.serial, catalog.revision, before.instance.incarnation)
     # If the session differs, the catalog assigns a new incarnation automatically. An explicit
     # incarnation is therefore needed only if the session is unchanged. The incarnation must not
     # exceed INCARNATION_MAX.
-    if register.session == unpack(row).session and newest < INCARNATION_MAX:
-        given = msgspec.structs.replace(given, incarnation=newest + 1)
-        register = msgspec.structs.replace(register, instance=given)
+    if register.session == before.session and newest < INCARNATION_MAX:
+        given = replace(given, incarnation=newest + 1)
+        register = replace(register, instance=given)
     if isinstance(command, RegisterChecked):
         return RegisterChecked(register, command.checks)
     has_checks = catalog.checks.own((given.service, given.id))
     return RegisterChecked(register, ()) if has_checks else register
+
+
+def _is_reached(catalog: Catalog, instance: Instance) -> bool:
+    """Return True if the registered instance has the claimed incarnation or a newer one."""
+    record = (catalog.service(instance.service) or {}).get(instance.id)
+    return record is not None and record.instance.incarnation >= instance.incarnation

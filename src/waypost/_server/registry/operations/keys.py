@@ -39,19 +39,26 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
+    NodeName,
     validate_check,
     validate_check_id,
     validate_node,
     validate_node_name,
 )
-from waypost._server.catalog.lock_sessions import LEASE_TTLS, session_of, unknown_lock_session
+from waypost._server.catalog.lock_sessions import (
+    LEASE_TTLS,
+    lost_check,
+    session_of,
+    unknown_lock_session,
+)
 from waypost._server.catalog.permissions import lock_session_id_of
 from waypost._server.catalog.tables.keys import PAIR_BYTES
-from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.catalog.tables.lock_sessions import ALIVE, LockSession, bound_check
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
+from waypost._server.registry.reads.catalog_reader import check_on
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
@@ -135,8 +142,8 @@ class KeyOperations:
                 request.ttl_ms,
                 request.behavior,
                 request.lock_delay_ms,
-                request.node_checks,
-                request.service_checks,
+                await self._bound(request.node, request.node_checks),
+                await self._bound(request.node, request.service_checks),
             )
         )
         done = await self._write(commands)
@@ -148,6 +155,25 @@ class KeyOperations:
             )
         unwrap(done.outcomes[-1])
         return done.revision, lock_session_id
+
+    async def _bound(self, node: NodeName, check_ids: tuple[str, ...]) -> tuple[str, ...]:
+        """Replace check ids with references to the checks that the principal means.
+
+        Raises:
+            Invalid: The node has no such check that the principal may see.
+        """
+        if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
+            return check_ids
+        await self._node.barrier()
+        references: list[str] = []
+        for check_id in check_ids:
+            if check_id == ALIVE:
+                references.append(check_id)
+            elif (state := check_on(self._visible().catalog, node, check_id)) is None:
+                raise Invalid(lost_check(node, check_id).message)
+            else:
+                references.append(bound_check(state.service, check_id))
+        return tuple(references) if self._node.catalog.isolates_tenants else check_ids
 
     async def close(self, lock_session_id: str) -> Revision:
         """Close a lock session if it is open."""

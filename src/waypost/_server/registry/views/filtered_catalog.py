@@ -14,7 +14,7 @@ from functools import partial
 from msgspec import structs
 
 from waypost._protocol import wire
-from waypost._protocol.commands import CloseLockSession, FireEvent, ReadKey
+from waypost._protocol.commands import CloseLockSession, DropCheck, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import AuthMode, Identity
 from waypost._server.catalog.permissions import denied, may, may_request
@@ -115,7 +115,7 @@ class FilteredCatalog:
         return self._whole.granted_as(name)
 
     def shows_checks(self, name: ServiceName) -> bool:
-        return may_request(self.identity, wire.CHECKS, name)
+        return may(self.identity, DropCheck(name, "", "", ""))
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
@@ -154,12 +154,9 @@ class FilteredCatalog:
         self.require(record.instance.service)
         return self._whole.ttl_ms_of(record)
 
-    def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
-        states = list(self.checks.of_node(node))
-        for key in sorted(self.checks.owners(node, check_id)):
-            if key in self.nodes.with_id(node, key[1]):  # Skip instances that are leaving the node.
-                states += self.checks.own(key)
-        return next((state for state in states if state.check.id == check_id), None)
+    def checks_on(self, node: NodeName, check_id: str) -> list[CheckState]:
+        states = self._whole.checks_on(node, check_id)
+        return list(self.checks.shown(s for s in states if not s.service or self.shows(s.service)))
 
 
 class _FilteredServices:
@@ -192,6 +189,9 @@ class _FilteredNodes:
     def spellings(self, folded: NodeName) -> list[NodeName]:
         names = self._whole.spellings(folded)
         return names if self._catalog.shows("") else [each for each in names if self.has_any(each)]
+
+    def rank(self, name: NodeName, service: ServiceName) -> int:
+        return self._whole.rank(name, service)
 
     def on(self, name: NodeName) -> list[InstanceKey]:
         return sorted(self.each_on(name))
@@ -242,10 +242,10 @@ class _FilteredChecks:
 
     def own(self, key: InstanceKey) -> States:
         self._catalog.require(key[0])
-        return self._shown(self._whole.own(key))
+        return self.shown(self._whole.own(key))
 
     def of_node(self, node: NodeName) -> States:
-        return self._shown(self._whole.of_node(node))
+        return self.shown(self._whole.of_node(node))
 
     @property
     def instances(self) -> list[InstanceKey]:
@@ -254,10 +254,7 @@ class _FilteredChecks:
     def revision_of(self, service: ServiceName) -> Revision:
         return self._whole.revision_of(service) if self._catalog.shows(service) else 0
 
-    def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
-        return [key for key in self._whole.owners(node, check_id) if self._catalog.shows(key[0])]
-
-    def _shown(self, states: Iterable[CheckState]) -> States:
+    def shown(self, states: Iterable[CheckState]) -> States:
         """Return the check states, hiding secrets in checks that the identity may not change."""
         shows = self._catalog.shows_checks
         return tuple(each if shows(each.service) else _without_secrets(each) for each in states)
@@ -267,6 +264,7 @@ def _without_secrets(state: CheckState) -> CheckState:
     check = structs.replace(
         state.check, target="", headers={}, body="", args=(), external="", notes=""
     )
+    check = structs.replace(check, tls_server_name="", registered_from="")
     return structs.replace(state, check=check, output="")
 
 
