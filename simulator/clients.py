@@ -103,6 +103,8 @@ class SimulatedClient:
     ) -> None:
         self._number = number
         self._gives_up_after = setting.patience
+        # Faster retries than the disks can commit would build a backlog that never drains.
+        self._timeout = ATTEMPT + 2 * setting.slow_sync
         self._machines = setting.members + setting.spares
         self._tasks = tasks[::-1]
         self._rng = rng
@@ -183,7 +185,8 @@ class SimulatedClient:
         if attempt > 1:
             self._marks.hit("client retried")
         self._environment.send(self._number, self._machine, self._request)
-        self._environment.call(now + ATTEMPT, lambda at: self._overdue(at, request.seq, attempt))
+        until = now + self._timeout
+        self._environment.call(until, lambda at: self._overdue(at, request.seq, attempt))
 
     def _overdue(self, now: Ns, seq: int, attempt: int) -> None:
         request = self._request

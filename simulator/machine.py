@@ -327,6 +327,9 @@ class Machine:
         self._under_way = len(self.drive.pending)
         now = self._environment.now
         took = self._sync_min + int(self._rng.random() * (self._sync_max - self._sync_min))
+        if self.number in self._setting.slow_disks and now >= self._setting.slow_from:
+            self._marks.hit("slow sync")
+            took += self._setting.slow_sync
         done = max(now + took, self.stalled_until)
         incarnation = self._incarnation
         self._environment.call(done, lambda at: self._synced(at, incarnation))

@@ -199,6 +199,8 @@ class Oracle:
         if durable.epoch is None or durable.epoch.number < ballot.epoch:
             raise Violation("G1", f"Node {nid} sent {message} before its epoch was durable.")
         match message:
+            case Ack(promising=True, match=0, round=0):
+                pass  # This ack makes no claim about the sender's disk.
             case Ack(ok=True):
                 self._gate_ack(nid, durable, message)
             case Promise(ok=True, pre=False) | Prepare(pre=False):

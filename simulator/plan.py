@@ -217,6 +217,11 @@ class Setting(msgspec.Struct, frozen=True, gc=False):
     """True if peer messages are encoded and decoded in transit."""
     heals: Literal["all", "core"]
     """Whether all machines or only a quorum are repaired when the faults stop."""
+    slow_disks: tuple[int, ...] = ()
+    """The machines whose disks become slow at ``slow_from``. These disks are never repaired."""
+    slow_from: Ns = 0
+    slow_sync: Ns = 0
+    """The additional time that each sync takes on a slow disk."""
 
 
 class Plan(msgspec.Struct, frozen=True, gc=False):
@@ -242,6 +247,7 @@ def generate_plan(seed: int, engine: Engine) -> Plan:
     setting = _generate_setting(rng, engine, pace)
     is_wild = pace in _WILD
     horizon = rng.choice((3000, 4500) if is_wild else (1500, 2500, 2500, 4000)) * MS
+    setting = _with_slow_disks(stream(seed, "slow disks"), setting, horizon)
     faults = _generate_faults(rng, setting, horizon, pace)
     return Plan(seed, setting, faults, _generate_tasks(rng, setting, horizon, pace), horizon)
 
@@ -281,6 +287,20 @@ def _generate_setting(rng: Random, engine: Engine, pace: Pace) -> Setting:
         real_wal=rng.random() < 0.12,
         encodes=rng.random() < 0.2,
         heals="core" if rng.random() < 0.25 else "all",
+    )
+
+
+def _with_slow_disks(rng: Random, setting: Setting, horizon: Ns) -> Setting:
+    """Make one disk, some disks or all disks slow in one run out of six."""
+    if rng.randrange(6):
+        return setting
+    machines = setting.members + setting.spares
+    count = rng.choice((1, rng.randint(1, machines), machines, machines))
+    return msgspec.structs.replace(
+        setting,
+        slow_disks=tuple(sorted(rng.sample(range(machines), count))),
+        slow_from=rng.choice((0, rng.randrange(horizon))),
+        slow_sync=rng.choice((200, 400, 500, 1000, 2000)) * MS,
     )
 
 

@@ -403,6 +403,12 @@ class Process:
         return self._environment.is_writing
 
     @property
+    def is_committing(self) -> bool:
+        """True while entries are waiting for a disk on any member."""
+        status = self.member.status
+        return self.is_busy or (status.leader != 0 and status.last > status.commit)
+
+    @property
     def can_append(self) -> bool:
         """True if this node is the leader."""
         return self.driver.status.role == "leader"

@@ -30,7 +30,7 @@ def pending_requests(machines: Iterable[Machine]) -> str:
 
 
 def unconverged_reason(
-    machines: list[Machine], clients: Iterable[SimulatedClient], oracle: Oracle
+    machines: list[Machine], clients: Iterable[SimulatedClient], oracle: Oracle, *, is_slow: bool
 ) -> str:
     """Return the reason that the cluster has not converged, or "" if it has."""
     commit, epoch = oracle.commit, oracle.epoch
@@ -51,6 +51,7 @@ def unconverged_reason(
             return f"{machine.name} has applied {process.applied} of {commit} entries"
         if status.epoch.number != epoch.number or not status.started:
             return f"{machine.name} is not in epoch {epoch.number}"
-        if process.history.pending:
+        # On slow disks, the leader's periodic writes can overlap, so one is always pending.
+        if process.history.pending and not is_slow:
             return f"{machine.name} has {len(process.history.pending)} pending proposals or reads"
     return ""

@@ -12,6 +12,8 @@ import heapq
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from msgspec import structs
+
 from simulator.attackers import ATTACKERS_EVERY, Attackers
 from simulator.checkers.operations import Operation
 from simulator.clients import HistoryRecorder, SimulatedClient
@@ -52,6 +54,12 @@ ELECTION: Ns = 150 * MS
 # have grown during the faults, and a candidate waits up to twice its timeout.
 LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
 REST_WITHIN: Ns = 6 * LONGEST * ELECTION
+SLOW_SYNCS = 20
+"""How many syncs of a slow disk are added to those deadlines.
+
+An epoch change, an election and a write each take up to three writes in a row, and each write may
+wait for the previous sync.
+"""
 PATIENT_EVERY = 8
 """One run in this many also waits for responses to abandoned requests."""
 RESPONSE_DEADLINE_NS: Ns = HOLD_NS + 2 * RESPONSE_TIMEOUT_NS
@@ -351,7 +359,7 @@ class World:
         count = self.plan.setting.clients
         probe = SimulatedClient(
             count,
-            self.plan.setting,
+            structs.replace(self.plan.setting, patience=FOREVER),
             [Task(now + MS, count, "register", 0, 0, self._survivors[0].number)],
             stream(self.plan.seed, "probe"),
             self,
@@ -408,21 +416,22 @@ class World:
     def _check_rest(self, now: Ns) -> None:
         """Check whether the cluster has converged."""
         since = now - self.plan.horizon
-        why = unconverged_reason(self._survivors, self.clients, self.oracle)
+        slack = SLOW_SYNCS * self.plan.setting.slow_sync
+        why = unconverged_reason(self._survivors, self.clients, self.oracle, is_slow=slack > 0)
         if not why:
             self.rest = self.rest or since
             owed = pending_requests(self._survivors) if self.plan.seed % PATIENT_EVERY == 0 else ""
             if not owed:
                 self._is_over = True
                 return
-            if since > self.rest + RESPONSE_DEADLINE_NS:
+            if since > self.rest + RESPONSE_DEADLINE_NS + slack:
                 raise Violation("response", f"{since // MS} ms after the faults stopped, {owed}.")
         leading = leaders(self._survivors, self.oracle)
-        if since > LEADER_WITHIN and leading != 1:
+        if since > LEADER_WITHIN + slack and leading != 1:
             raise Violation(
                 "rest", f"{since // MS} ms after the faults stopped, there are {leading} leaders."
             )
-        if since > REST_WITHIN and not self.rest:
+        if since > REST_WITHIN + slack and not self.rest:
             raise Violation("rest", f"{since // MS} ms after the faults stopped, {why}.")
         self.call(now + CHECK_EVERY, self._check_rest)
 

@@ -218,6 +218,8 @@ class Host:
         """G1: what it asserts is on this disk."""
         hard = self.disk.hard
         match message:
+            case Ack(promising=True):
+                assert (message.match, message.round) == (0, 0), message
             case Ack(ok=True):
                 ballot = message.ballot
                 if self.engine == "raft":

@@ -42,10 +42,10 @@ def test_entries_truncated_during_a_write_never_count_as_durable() -> None:
     assert write is not None
     assert write.truncate == 2
 
-    journal.persisted(1)
+    journal.persisted(0, 1)
     assert journal.durable == 1
 
-    journal.persisted(2)
+    journal.persisted(0, 2)
     assert journal.durable == 2
 
 
@@ -65,7 +65,7 @@ def test_a_message_waits_for_everything_that_was_noted_before_it() -> None:
     journal.take(0, 0)
     assert journal.released() == []
 
-    journal.persisted(1)
+    journal.persisted(0, 1)
 
     assert journal.released() == [(2, Handoff(Ballot(1, 1, 1)))]
     journal.hold(3, Handoff(Ballot(1, 1, 1)))
@@ -80,15 +80,15 @@ def test_the_commit_index_alone_asks_for_no_write() -> None:
     assert journal.take(0, 1) is None
 
 
-def test_the_oldest_write_says_since_when_the_disk_is_silent() -> None:
+def test_latency_covers_the_last_write_and_the_oldest_write_in_flight() -> None:
     log, journal = started()
     put(log)
     journal.take(5, 0)
     put(log)
     journal.take(9, 0)
 
-    assert journal.oldest == 5
-    journal.persisted(1)
-    assert journal.oldest == 9
-    journal.persisted(2)
-    assert journal.oldest is None
+    assert (journal.waited(20), journal.latency(20)) == (15, 15)
+    journal.persisted(20, 1)
+    assert (journal.waited(21), journal.latency(21)) == (12, 15)
+    journal.persisted(22, 2)
+    assert (journal.waited(99), journal.latency(99)) == (0, 13)

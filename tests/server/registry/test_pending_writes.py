@@ -1,3 +1,5 @@
+import asyncio
+
 import pytest
 
 from waypost._server.registry.writes import pending
@@ -21,3 +23,16 @@ async def test_each_unanswered_write_times_out_at_its_own_deadline(
     writes.completed(late_id, 8, [1])
     assert (await completed).revision == 7
     assert not patient.done()
+
+
+async def test_extension_postpones_the_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    writes = pending.AwaitedWrites()
+    monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
+    request_id, extended = writes.expect()
+    writes.extend(600)
+    await asyncio.sleep(0.02)
+
+    assert not extended.done()
+    writes.completed(request_id, 7, [1])

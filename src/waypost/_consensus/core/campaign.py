@@ -15,7 +15,7 @@ class Campaign:
     win.
     """
 
-    __slots__ = ("ballot", "commit", "is_pre", "promises")
+    __slots__ = ("ballot", "commit", "is_pre", "overdue", "promises")
 
     def __init__(self, ballot: Ballot, commit: Index, *, is_pre: bool) -> None:
         self.ballot = ballot
@@ -26,6 +26,8 @@ class Campaign:
         """
         self.is_pre = is_pre
         self.promises: dict[Nid, Promise] = {}
+        self.overdue: Campaign | None = None
+        """The election that timed out before this pre-vote. Late promises can still win it."""
 
     def take(self, src: Nid, promise: Promise) -> bool:
         """Record a vote. Return False if the vote was denied or belongs to a different election."""

@@ -135,10 +135,14 @@ class Follower:
             return
         state = self._state
         # By sending an ack, this node promises not to follow an older leader. The promise must
-        # survive a crash, so send the ack only after the hard state has been written to disk.
+        # survive a crash, so send the ack only after the hard state has been written to disk. If
+        # the disk is slow, send acks that promise nothing, so that the leader keeps waiting.
+        journal = state.journal
         if (
             self._is_ack_due
-            and state.journal.hard_state_is_durable
+            and (
+                journal.hard_state_is_durable or (state.is_promising_slowly and not journal.suspect)
+            )
             and (self._is_ack_urgent or state.durable >= self.verified)
         ):
             self._is_ack_due = self._is_ack_urgent = False
@@ -151,7 +155,9 @@ class Follower:
         hint, self._hint = self._hint, None
         # A node whose disk may have lost data must not count toward a quorum, so it reports zero
         # for its match index and heartbeat round.
-        is_voter = not state.journal.suspect
+        journal = state.journal
+        is_promising = not journal.hard_state_is_durable
+        is_voter = not journal.suspect and not is_promising
         self._acked = match = self.match if is_voter else 0
         return Ack(
             self.ballot,
@@ -162,6 +168,8 @@ class Follower:
             hint or 0,
             self._ballot_at(hint) if hint else NO_BALLOT,
             state.echo_of(state.now),
+            journal.latency(state.now),
+            is_promising,
         )
 
     def _ballot_at(self, hint: Index) -> Ballot:

@@ -34,6 +34,7 @@ class Journal:
         "durable",
         "durable_seq",
         "hard_seq",
+        "last_latency",
         "promised",
         "seq",
         "suspect",
@@ -61,16 +62,21 @@ class Journal:
             deque()
         )  # Writes in flight, as (seq, last index, start time).
         self._held: deque[tuple[Seq, Nid, Message]] = deque()
+        self.last_latency: Ns = 0
+        """The duration of the last finished write."""
 
     @property
     def hard_state_is_durable(self) -> bool:
         """True if the current hard state is on disk."""
         return self.hard_seq <= self.durable_seq
 
-    @property
-    def oldest(self) -> Ns | None:
-        """The start time of the oldest write in flight, or None if all writes are durable."""
-        return self._pending[0][2] if self._pending else None
+    def waited(self, now: Ns) -> Ns:
+        """Return the age of the oldest write in flight, or 0 if all writes are durable."""
+        return now - self._pending[0][2] if self._pending else 0
+
+    def latency(self, now: Ns) -> Ns:
+        """Return the duration of the last write, or the age of a slower write in flight."""
+        return max(self.last_latency, self.waited(now))
 
     @property
     def _is_due(self) -> bool:
@@ -174,9 +180,10 @@ class Journal:
         self._is_restarted = self._hard_state_is_due = False
         return write
 
-    def persisted(self, seq: Seq) -> None:
+    def persisted(self, now: Ns, seq: Seq) -> None:
         """Record that all writes up to ``seq`` are durable."""
         assert seq <= self.seq, f"Write {seq} was never issued. The last write is {self.seq}."
+        self.last_latency = self.waited(now)
         under_way = self._pending
         while under_way and under_way[0][0] <= seq:
             self.durable_seq, last, _ = under_way.popleft()

@@ -30,6 +30,12 @@ _SNAPSHOT_TIMEOUT = 4
 The peer needs time to install the snapshot, and resending a snapshot is expensive, so the wait is
 long.
 """
+_FASTER_DISK = 4
+"""How many times faster a peer's disk must be before it takes over from a slow leader.
+
+On equal disks, one write can take three times as long as another, because it may wait for the
+previous sync and start a new log segment.
+"""
 
 
 class Leader:
@@ -113,7 +119,8 @@ class Leader:
         peer = self._peers[src]
         match = peer.match
         peer.echo = ack.sent
-        if ack.round:
+        peer.disk = ack.disk
+        if ack.round or ack.promising:
             peer.last_contact = self._state.now
             if ack.round > peer.acked_round:
                 peer.acked_round = ack.round
@@ -178,12 +185,13 @@ class Leader:
             self.target = 0
         # A leader whose disk is stalled can still send heartbeats, so the followers would never
         # replace it (see hashicorp/raft#503). Try to transfer leadership first, and step down if
-        # the stall continues.
-        stalled = now - (now if state.journal.oldest is None else state.journal.oldest)
-        if stalled > 2 * election:
-            if stalled > 5 * election // 2:
+        # the stall continues. If no peer has a faster disk, a new leader would not help.
+        stalled = state.journal.waited(now)
+        if stalled > 2 * election and (successor := self._peer_with_faster_disk(stalled)):
+            if stalled > max(2 * election, _FASTER_DISK * successor.disk) + election // 2:
                 return False
-            self._hand_over_to_anyone()
+            if not self.target:
+                self.transfer(successor.nid)
         elif not state.has_space and now >= self.retry_space:
             self.retry_space = now + 20 * election
             self._hand_over_to_anyone()
@@ -211,6 +219,20 @@ class Leader:
         self.target, self._handed_over = to, False
         self.target_until = state.now + state.settings.election
         self._peers[to].is_due = True
+
+    def _peer_with_faster_disk(self, stalled: Ns) -> Progress | None:
+        """Return the best reachable peer whose disk is much faster than the local disk, if any."""
+        state = self._state
+        # A peer's latency may be out of date until the peer has stored the same entries.
+        needed = min(state.log.last, state.journal.durable + 1)
+        faster = [
+            peer
+            for peer in self._peers.values()
+            if peer.match >= needed
+            and _FASTER_DISK * peer.disk < stalled
+            and state.now - peer.last_contact < state.election_timeout.limit
+        ]
+        return max(faster, key=lambda peer: (peer.match, -peer.disk, peer.nid), default=None)
 
     def _hand_over_to_anyone(self) -> None:
         if self._peers and not self.target:

@@ -131,6 +131,14 @@ class MemberState:
         durable = min(self.journal.durable, self.log.first_fault - 1)
         return min(durable, self.repaired_from - 1) if self.repaired_from else durable
 
+    @property
+    def is_promising_slowly(self) -> bool:
+        """True if the hard state has been waiting for the disk for more than one heartbeat."""
+        journal = self.journal
+        return (
+            not journal.hard_state_is_durable and journal.waited(self.now) > self.settings.heartbeat
+        )
+
     def echo_of(self, timestamp: Ns) -> int:
         """Encode a timestamp that a peer will later send back to this node.
 

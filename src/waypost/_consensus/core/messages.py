@@ -129,6 +129,13 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """
     sent: Ns = 0
     """The time at which the follower sent this ack. The leader returns it in ``Append.echo``."""
+    disk: Ns = 0
+    """How long a write currently takes on the follower's disk."""
+    promising: bool = False
+    """True if the follower is still writing its promise to disk.
+
+    Such an ack only shows that the follower is reachable, so ``match`` and ``round`` are 0.
+    """
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):

@@ -18,6 +18,7 @@ class Progress:
 
     __slots__ = (
         "acked_round",
+        "disk",
         "echo",
         "is_due",
         "is_paused",
@@ -61,6 +62,8 @@ class Progress:
         """The time at which the peer's last ack arrived."""
         self.echo: Ns = 0
         """The latest ``Ack.sent`` received from the peer."""
+        self.disk: Ns = 0
+        """The latest ``Ack.disk`` received from the peer."""
 
     def probe(self, next_: Index) -> None:
         """Start searching backward from ``next_`` for the last entry that both logs share."""

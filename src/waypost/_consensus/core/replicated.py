@@ -82,8 +82,9 @@ class ReplicatedCore(Roles):
                 if not message.pre:
                     state.note_ballot(message.ballot)
                 # Do not vote if the disk may have lost data. This node may already have voted for a
-                # different candidate.
-                if not state.journal.suspect:
+                # different candidate. A pre-vote must not interrupt an election that is still
+                # waiting for a disk.
+                if not state.journal.suspect and not (message.pre and self._awaits_disks):
                     self._on_prepare(src, message)
             case Promise():
                 self._on_promise(src, message)
@@ -170,7 +171,9 @@ class ReplicatedCore(Roles):
         """Record that all writes up to ``seq`` are durable, and resume the work waiting on them."""
         self._set_time(now)
         state = self._state
-        state.journal.persisted(seq)
+        if state.is_promising_slowly:
+            self._wait_for_peer_disks()
+        state.journal.persisted(now, seq)
         if self._leader is not None:
             self._count()
         elif self._campaign is not None:

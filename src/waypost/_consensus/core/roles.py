@@ -11,6 +11,11 @@ A leader without a quorum steps down after 1.5 T (CheckQuorum, thesis, section 6
 
 T adapts to the observed pauses (see ``election_timeout``). Members skip the timeout if the leader's
 process has exited.
+
+An election takes two disk writes in a row, which can take much longer than T. No timeout has to
+cover them. A member that is writing a promise neither starts nor answers a pre-vote, so a new
+election cannot start while a quorum depends on those writes. Afterward, the member allows its peers
+the same time. The candidate keeps counting late promises in the meantime.
 """
 
 from abc import ABC, abstractmethod
@@ -62,6 +67,7 @@ class Roles(ABC):
         self._repair = DiskRepair(state)
         self._last_visible: Index = 0
         self._status_is_due = True
+        self._peers_write_until: Ns = 0
         election = settings.election
         is_new = state.journal.promised.round == 0
         wait = int(random() * election)
@@ -176,11 +182,26 @@ class Roles(ABC):
         return state.journal.suspect or bool(state.log.faulty) or state.repaired_from > 0
 
     @property
-    def _may_campaign(self) -> bool:
+    def _is_stalled(self) -> bool:
         state = self._state
-        oldest = state.journal.oldest
-        is_stalled = oldest is not None and state.now - oldest >= state.settings.election
-        return not self._is_damaged and not is_stalled
+        return state.journal.waited(state.now) >= state.settings.election
+
+    @property
+    def _may_campaign(self) -> bool:
+        return not self._is_damaged and not self._is_stalled
+
+    @property
+    def _awaits_disks(self) -> bool:
+        """True while an election must wait for this member's disk, or probably for a peer's."""
+        state = self._state
+        return self._is_stalled or state.is_promising_slowly or state.now < self._peers_write_until
+
+    def _wait_for_peer_disks(self) -> None:
+        """Give the peers as long for their promises as this member's slow promise has taken."""
+        state, journal = self._state, self._state.journal
+        # Take the shorter of two writes, because a single stall says nothing about other disks.
+        self._peers_write_until = state.now + min(journal.waited(state.now), journal.last_latency)
+        self._reset_election_timer()
 
     def _is_loyal_against(self, src: Nid) -> bool:
         """Return True if a node other than ``src`` is the leader and appears to be healthy."""
@@ -197,10 +218,7 @@ class Roles(ABC):
     def _try_election(self) -> None:
         """Start a pre-vote after the election timer has expired."""
         self._reset_election_timer()
-        if self._campaign is not None:
-            self._campaign = None
-            self._status_is_due = True
-        if self._may_campaign:
+        if self._may_campaign and not self._awaits_disks:
             self._follower.lose_leader()
             self._start_campaign(is_pre=True)
 
@@ -208,7 +226,9 @@ class Roles(ABC):
         state = self._state
         journal = state.journal
         ballot = Ballot(state.epoch, max(state.seen.round, journal.promised.round) + 1, state.me)
-        self._campaign = Campaign(ballot, state.commit, is_pre=is_pre)
+        earlier, self._campaign = self._campaign, Campaign(ballot, state.commit, is_pre=is_pre)
+        if is_pre and earlier is not None:
+            self._campaign.overdue = earlier.overdue if earlier.is_pre else earlier
         self._status_is_due = True
         accepted, last = self._credentials()
         message = Prepare(ballot, is_pre, accepted, last, state.commit, force)
@@ -232,7 +252,16 @@ class Roles(ABC):
         campaign = self._campaign
         if campaign is None:
             return
+        overdue = campaign.overdue
         if campaign.take(src, message):
+            self._count_promises()
+        elif (
+            overdue is not None
+            and overdue.ballot == self._state.journal.promised
+            and overdue.take(src, message)
+        ):
+            self._campaign = overdue
+            self._status_is_due = True
             self._count_promises()
         elif (
             not message.ok and not campaign.is_pre and message.ballot.round > campaign.ballot.round
@@ -246,10 +275,11 @@ class Roles(ABC):
         own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0
         if len(campaign.promises) + own < state.quorum:
             return
-        if campaign.is_pre:
-            self._start_campaign(is_pre=False)
-        else:
+        if not campaign.is_pre:
             self._elected(campaign)
+        elif campaign.ballot.round > state.journal.promised.round:
+            # Otherwise, this member has voted since the pre-vote began, and awaits the result.
+            self._start_campaign(is_pre=False)
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
         """Start an election immediately, because leadership is being transferred to this node."""

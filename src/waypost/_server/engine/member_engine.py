@@ -22,6 +22,7 @@ from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
+from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
 from waypost.errors import CorruptData, Unavailable, WaypostError
@@ -186,6 +187,15 @@ class MemberEngine:
         """True while a write to the disk or the external log is in flight."""
         external = self._external
         return self._writes_under_way > 0 if external is None else external.is_busy
+
+    @property
+    def is_committing(self) -> bool:
+        """True while entries are waiting for a disk, on this node or on other reachable members."""
+        if self._external is not None:
+            age_ms = (self._time.clock() - self._external.fresh_ns) // 1_000_000
+            return self._external.is_busy and age_ms <= CUT_OFF_MS
+        status = self._member.status
+        return self.is_busy or (status.leader != 0 and status.last > status.commit)
 
     @property
     def applied(self) -> int:

@@ -102,6 +102,11 @@ class OrderedLog(Protocol):
         ...
 
     @property
+    def is_committing(self) -> bool:
+        """Whether entries are waiting for a disk, on this node or on other reachable members."""
+        ...
+
+    @property
     def can_append(self) -> bool:
         """Whether this node may append to the log. If not, writes are forwarded to the leader."""
         ...

@@ -391,7 +391,7 @@ class Node:
         self.problems.tick(now)
         self.freshness.tick(now)
         self._liveness.tick(now)
-        self.writes.tick(now)
+        self.awaited.extend(self.writes.tick(now) / 1e9)
         self.cluster_version.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()

@@ -11,8 +11,8 @@ fail with an unknown outcome. Retried writes fail in the same way if no leader a
 
 Invariants: Every write gets exactly one ``completed`` or ``failed`` call. A write waits at most
 ``HOLD_NS`` for a leader and ``RESPONSE_TIMEOUT_NS`` for a response, excluding time during which
-this node was stalled. Admission control limits the queued writes, and ``UNDER_WAY_MAX`` limits the
-frames in flight.
+this node was stalled and the extensions for slow disks (see ``slow_log``). Admission control limits
+the queued writes, and ``UNDER_WAY_MAX`` limits the frames in flight.
 """
 
 import heapq
@@ -180,14 +180,18 @@ class Forwarding:
                 del self._sent[request_id]
                 self._repeat_or_fail(sent)
 
+    def extend(self, by_ns: int) -> None:
+        """Postpone the timeouts of all pending writes."""
+        self._since_ns += by_ns
+        for sent in self._sent.values():
+            sent.sent_ns += by_ns
+            sent.since_ns += by_ns
+
     def tick(self, now_ns: int, leader: int) -> None:
         """Handle the writes that have timed out, and send the queued writes."""
         stall_ns, self._ticked_ns = now_ns - self._ticked_ns, now_ns
         if stall_ns > STALL_NS:
-            self._since_ns += stall_ns
-            for sent in self._sent.values():
-                sent.sent_ns += stall_ns
-                sent.since_ns += stall_ns
+            self.extend(stall_ns)
         for request_id, sent in list(self._sent.items()):
             if now_ns - sent.sent_ns > RESPONSE_TIMEOUT_NS:
                 del self._sent[request_id]

@@ -26,12 +26,20 @@ class AwaitedWrites:
         """The deadline and future of each write by request id, oldest first."""
         self._last_request_id = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._extended_s = 0.0
+
+    def _now_s(self) -> float:
+        return self._loop.time() - self._extended_s
+
+    def extend(self, by_s: float) -> None:
+        """Postpone the timeouts of all pending writes."""
+        self._extended_s += by_s
 
     def expect(self) -> tuple[int, "asyncio.Future[Outcomes]"]:
         """Return a new request id and the future that will receive the write's outcomes."""
         self._last_request_id += 1
         future: asyncio.Future[Outcomes] = self._loop.create_future()
-        self._waiting[self._last_request_id] = self._loop.time() + WRITE_TIMEOUT_S, future
+        self._waiting[self._last_request_id] = self._now_s() + WRITE_TIMEOUT_S, future
         if self._timer is None:
             self._timer = self._loop.call_later(WRITE_TIMEOUT_S, self._give_up)
         return self._last_request_id, future
@@ -49,8 +57,8 @@ class AwaitedWrites:
     def _give_up(self) -> None:
         self._timer = None
         for request_id, (deadline_s, _) in list(self._waiting.items()):
-            if deadline_s > self._loop.time():
-                self._timer = self._loop.call_at(deadline_s, self._give_up)
+            if deadline_s > self._now_s():
+                self._timer = self._loop.call_later(deadline_s - self._now_s(), self._give_up)
                 return
             why = (
                 f"The change was not committed within {WRITE_TIMEOUT_S:g} s but may still be "

@@ -22,6 +22,7 @@ from waypost._server.registry.writes.cluster_time import ClusterTime
 from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
 from waypost._server.registry.writes.full_disk import reject_unless_essential
 from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
+from waypost._server.registry.writes.slow_log import SlowLog
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
 from waypost.errors import Overloaded, Rejected, TimedOut, Unavailable, WaypostError
@@ -63,6 +64,7 @@ class WriteQueue:
         self._is_flush_due = False
         self._is_retry_due = False
         self._timers = timers
+        self._slow_log = SlowLog(clock())
 
     def waiting(self) -> tuple[int, int]:
         """Return the number of pending commands and their total size in bytes."""
@@ -170,9 +172,17 @@ class WriteQueue:
         if not self._is_flush_due:
             self.flush_soon()
 
-    def tick(self, now_ns: int) -> None:
-        """Time out the forwarded writes that have waited too long."""
+    def tick(self, now_ns: int) -> int:
+        """Time out the forwarded writes that have waited too long.
+
+        Return the nanoseconds by which slow disks have extended the timeouts since the last tick.
+        """
+        is_committing = self._log is not None and self._log.is_committing
+        revision = self._replica.catalog.revision
+        extension_ns = self._slow_log.tick(now_ns, revision, is_committing=is_committing)
+        self.forwarding.extend(extension_ns)
         self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
+        return extension_ns
 
     def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
         """Retry or fail a batch that the log failed to commit.

@@ -1,0 +1,36 @@
+"""Extend the timeouts of pending writes while the log is waiting for slow disks.
+
+A write waits for the previous batch and then for its own sync, so a timeout that suits healthy
+disks would fail every write on slow ones. Longer timeouts for everyone would instead delay the
+errors that make clients fail over. The timeouts therefore run more slowly only while no entry is
+being applied because the log is waiting for a disk.
+"""
+
+from typing import Final
+
+SLOWDOWN: Final = 5
+"""The factor by which the write timeouts can grow.
+
+A forwarded write waits for up to four syncs in a row. Its timeout then suffices for syncs of 2 s.
+"""
+HUNG_NS: Final = 10_000_000_000
+"""How long the log may make no progress before its disks count as hung rather than slow.
+
+From then on, writes fail after their normal timeouts.
+"""
+
+
+class SlowLog:
+    """Measures the time that the log spends waiting for disks."""
+
+    def __init__(self, now_ns: int) -> None:
+        self._ticked_ns = self._progressed_ns = now_ns
+        self._revision = 0
+
+    def tick(self, now_ns: int, revision: int, *, is_committing: bool) -> int:
+        """Return the part of the time since the last tick that does not count toward timeouts."""
+        elapsed_ns, self._ticked_ns = now_ns - self._ticked_ns, now_ns
+        if revision != self._revision or not is_committing:
+            self._revision, self._progressed_ns = revision, now_ns
+        is_slow = 0 < now_ns - self._progressed_ns < HUNG_NS
+        return elapsed_ns - elapsed_ns // SLOWDOWN if is_slow else 0
