@@ -14,7 +14,7 @@ from waypost._cli.terminal import visible_json
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol import wire
 from waypost._protocol.connection_string import connection_text, parse_connection_string
-from waypost._protocol.json_views import audit_line_view
+from waypost._protocol.json_views import AUDIT_GAPS, audit_line_view
 
 _ASIDE = ("what", "refused")
 
@@ -129,6 +129,9 @@ async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
     async for chunk in read_audit(server, ago_ms):
         for text in chunk.splitlines():
             with contextlib.suppress(ValueError, KeyError):  # Treat a corrupt line as missing.
-                revision = json.loads(text)["revision"]
+                line = json.loads(text)
+                revision = line["revision"]
                 found[revision] = hashlib.sha256(found.get(revision, b"") + text).digest()
+                if line["did"] == [{"what": AUDIT_GAPS}]:
+                    found.clear()  # Each node may have discarded different lines before this one.
     return found

@@ -4,6 +4,8 @@ Unlike in the wire format, fields are identified by name. Every instance field e
 always present.
 """
 
+from typing import Final
+
 import msgspec
 
 from waypost.model import SITE_KEY, Health, InstanceId, Record, Revision
@@ -78,3 +80,7 @@ def status_json_view(encoded: bytes) -> bytes:
     The native protocol still uses the old key, for compatibility with older clients and nodes.
     """
     return encoded.replace(b'"trouble":', b'"unready_reason":')
+
+
+AUDIT_GAPS: Final = "discard-lines"
+"""The event that ends the oldest part of an audit log, from which some lines were discarded."""

@@ -12,6 +12,7 @@ from tests.server.catalog.feed import Feed
 from waypost._protocol.commands import (
     ActFor,
     AddCredential,
+    Command,
     Deregister,
     LogBatch,
     PutIdentity,
@@ -20,6 +21,7 @@ from waypost._protocol.commands import (
     Transact,
 )
 from waypost._protocol.identities import Grants
+from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.auth import audit_log
@@ -143,3 +145,42 @@ def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: P
 
     assert [json.loads(line)["count"] for line in lines] == [1_000, 1_000]
     assert max(map(len, lines)) < 1_000
+
+
+@pytest.mark.parametrize("flood", ["refused", "repeated", "distinct"])
+def test_a_flood_of_writes_does_not_displace_other_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flood: str
+) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 4_000)
+    trail, feed = AuditTrail(str(tmp_path), lambda: WALL_MS), Feed()
+    feed.one(PutIdentity("pay", Grants(), SECRET))
+    pay = ActFor("pay", feed.catalog.identities.by_name["pay"].generation)
+    writes: list[list[Command]] = [[BY, PutKey("by-admin", b"")], [pay, PutKey("by-pay", b"")]]
+    for number in range(1_000):
+        key = PutKey("same" if flood == "repeated" else str(number), b"")
+        writes.append([pay, Deregister("a", str(number)) if flood == "refused" else key])
+    for write in writes:
+        feed.apply(*write)
+        trail.applied(feed.catalog.revision, feed.last)
+    trail.close()
+
+    did = [line["did"][0] for line in audit_lines(tmp_path)]
+    assert did[0]["key"] == "by-admin"
+    assert did[1].get("key") == "by-pay" or flood == "distinct"
+    assert did.count({"what": AUDIT_GAPS}) == 1
+    sizes = [file.stat().st_size for file in (tmp_path / audit_log.FOLDER).iterdir()]
+    assert len(sizes) == audit_log.FILES_MAX
+    assert max(sizes) < 4_500
+
+
+def test_a_flood_of_denials_does_not_displace_the_access_log_of_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 2_000)
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        trail.saw("ann", "log-in", "http", "10.0.0.7", "")
+        for number in range(300):
+            trail.saw("pay", "denied", "http", "10.0.0.7", str(number))
+            trail.access_log("")
+
+        assert b'"by":"ann"' in next(trail.access_log(""))

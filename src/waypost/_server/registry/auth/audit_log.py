@@ -20,7 +20,7 @@ from bisect import bisect
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,8 +28,10 @@ import msgspec
 
 from waypost._protocol.commands import Command, Operation, Outcome, Refused, Register, Transact
 from waypost._protocol.identities import Grants
+from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Applied
+from waypost._server.registry.auth.audit_retention import copy_fairly
 from waypost.model import Revision
 
 log = logging.getLogger("waypost.audit")
@@ -38,7 +40,7 @@ FOLDER: Final = "audit"
 FILE_BYTES_MAX: Final = 16 << 20
 """The file size at which a new log file is started.
 
-Files are small so that deleting the oldest file discards only a small part of the log.
+Files are small so that merging the two oldest files is quick and discards little of the log.
 """
 FILES_MAX: Final = 8
 """The number of files to retain, which limits each log to about 128 MiB of disk space."""
@@ -103,7 +105,7 @@ class AuditTrail:
         """Open the existing files and resume after the last recorded revision."""
         self._wall_ms = wall_ms
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
-        self._changes = _LineFiles(Path(data_dir) / FOLDER)
+        self._changes = _LineFiles(Path(data_dir) / FOLDER, _gaps_line)
         self._access_log = _LineFiles(Path(data_dir) / FOLDER / "sightings")
         self._last: Revision = json.loads(self._changes.last_at_start or "{}").get("revision", 0)
         self._unwritten: list[bytes] = []
@@ -186,12 +188,14 @@ class AuditTrail:
 
 
 class _LineFiles:
-    """A directory of numbered log files. The oldest file is deleted when there are too many."""
+    """A directory of numbered log files. The oldest two are merged when there are too many."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, gaps_line: Callable[[bytes], bytes] | None = None) -> None:
+        """Open a directory. ``gaps_line`` builds the last line of a merged file that has gaps."""
         self._folder = folder
         self.failure = ""
         """The reason why the latest append failed, or "" if it succeeded."""
+        self._gaps_line = gaps_line
         self.last_at_start = self._repair()
 
     def lines(self, since: str, written: Future[None]) -> Iterator[bytes]:
@@ -228,9 +232,25 @@ class _LineFiles:
         if files and files[-1].stat().st_size <= FILE_BYTES_MAX:
             return files[-1]
         self._folder.mkdir(0o700, parents=True, exist_ok=True)
-        for oldest in files[: 1 - FILES_MAX]:
-            oldest.unlink()
+        for older, newer in pairwise(files[: 2 - FILES_MAX]):
+            self._merge(older, newer)
         return self._folder / f"{int(files[-1].stem) + 1 if files else 1:020}.jsonl"
+
+    def _merge(self, older: Path, newer: Path) -> None:
+        """Replace two files with one, whose space is shared fairly among the identities."""
+        merged = self._folder / "merging"
+        try:
+            flags = os.O_WRONLY | os.O_TRUNC | os.O_CREAT
+            with os.fdopen(os.open(merged, flags, 0o600), "wb") as file:
+                last = copy_fairly((older, newer), file, FILE_BYTES_MAX)
+                if last and self._gaps_line is not None:
+                    file.write(self._gaps_line(last))
+                file.flush()
+                os.fsync(file.fileno())
+            merged.replace(newer)
+        finally:
+            merged.unlink(missing_ok=True)
+        older.unlink()
 
     def _repair(self) -> bytes:
         """Truncate a partial line left by a power failure, and return the last complete line."""
@@ -243,6 +263,13 @@ class _LineFiles:
             if whole:
                 return whole.rpartition(b"\n")[2]
         return b""
+
+
+def _gaps_line(last: bytes) -> bytes:
+    """Build the line that records that the audit log is incomplete up to the line ``last``."""
+    revision = re.search(rb'"revision":(\d+)', last)
+    did = [{"what": AUDIT_GAPS}]
+    return _encode_lines([_Line(_time(last), int(revision[1]) if revision else 0, "", "", "", did)])
 
 
 def _time(line: bytes) -> str:

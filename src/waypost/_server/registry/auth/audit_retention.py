@@ -1,0 +1,55 @@
+"""Choose the lines that are discarded when the audit log or the access log is full.
+
+Deleting the oldest lines would let any identity erase the whole log by writing enough. Instead, the
+oldest part of the log is divided by max-min fairness. Each identity has two shares, one for its
+refused and repeated writes and one for the rest, and keeps the newest lines that fit in each. A
+flood therefore displaces only the lines of the share that it belongs to.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+_Share = tuple[bytes, bool]
+"""An identity's name, and whether the share is the one for refused and repeated writes."""
+
+
+def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> bytes:
+    """Copy at most ``bytes_max`` bytes of lines from ``paths`` to ``target``, in order.
+
+    Return the last line of the input if the copy has gaps, or b"" if only its start is missing.
+    """
+    sizes: Counter[_Share] = Counter()
+    for share, line in _classified(paths):
+        sizes[share] += len(line)
+    allowed = _fair_share(sizes.values(), bytes_max)
+    has_gaps, line = False, b""
+    for share, line in _classified(paths):
+        # A line without an identity marks the gaps of an earlier copy, or is damaged.
+        if share[0] and sizes[share] <= allowed:
+            target.write(line)
+        else:
+            sizes[share] -= len(line)
+            has_gaps = has_gaps or target.tell() > 0
+    return line if has_gaps else b""
+
+
+def _classified(paths: Iterable[Path]) -> Iterator[tuple[_Share, bytes]]:
+    seen: set[int] = set()
+    for path in paths:
+        with path.open("rb") as file:
+            for line in file:
+                content = line.partition(b'"by":"')[2]
+                is_noise = hash(content) in seen or b'"refused":' in content
+                seen.add(hash(content))
+                yield (content.partition(b'"')[0], is_noise), line
+
+
+def _fair_share(sizes: Collection[int], total: int) -> int:
+    """Return the highest limit per share with which the shares add up to at most ``total``."""
+    for taken, size in enumerate(sorted(sizes)):
+        if size * (len(sizes) - taken) > total:
+            return total // (len(sizes) - taken)
+        total -= size
+    return max(sizes, default=0)
