@@ -2,24 +2,33 @@
 
 from bisect import insort
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.catalog.feed import check_invariants, instance
 
+from waypost._consensus.storage.snapshots import CHUNK_BYTES_MAX
+from waypost._limits import MESSAGE_CHARS_MAX
 from waypost._protocol.commands import (
+    ActFor,
     Command,
     Deregister,
     LogBatch,
     Origin,
     Outcome,
+    PutIdentity,
+    RaiseVersion,
     Refused,
     Register,
+    RevokeIdentity,
     decode_batch,
     encode_batch,
     encode_part,
 )
-from waypost._protocol.versions import V2
+from waypost._protocol.identities import Grants
+from waypost._protocol.versions import V1, V2, V3
 from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._server.catalog import deduplication
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import EXPIRY_MS, Origins
 from waypost._server.catalog.snapshot_format import digest, dump, load
@@ -261,3 +270,59 @@ def test_clients_do_not_expire_before_cluster_version_3() -> None:
         write_at(catalog, period * EXPIRY_MS, f"c-{period}")
 
     assert (len(catalog.origins), catalog.origins.mark) == (5, 0)
+
+
+def send(catalog: Catalog, client: str, seq: int, *commands: Command) -> list[Outcome]:
+    batch = LogBatch(1, [list(commands)], [Origin(client, seq)])
+    return apply_entry(catalog, catalog.revision + 1, batch).outcomes[0]
+
+
+def test_refusals_of_one_identity_are_bounded_and_do_not_evict_those_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(deduplication, "BULK_BYTES_MAX", 50_000)
+    catalog = Catalog()
+    first = send(catalog, "ann/c", 1, Deregister("orders", "i-1"))
+    for number in range(500):
+        (outcome,) = send(catalog, f"pay/{number // 16}", number, Deregister("x" * 4_000, "i-1"))
+        assert isinstance(outcome, Refused)
+        assert len(outcome.message) <= MESSAGE_CHARS_MAX
+
+    assert len(b"".join(dump(catalog))) < 60_000
+    assert send(catalog, "ann/c", 1, Deregister("orders", "i-1")) == first
+
+
+def test_many_clients_of_one_identity_do_not_evict_those_of_another() -> None:
+    origins = Origins(clients_max=100)
+    origins.is_fair = True
+    write(origins, "ann/c", 1, 1)
+    for number in range(500):
+        write(origins, f"pay/{number}", 1, 2)
+
+    assert len(origins) == 100
+    assert write(origins, "ann/c", 1, 3) == (1, [1])
+
+
+def test_saved_outcomes_are_removed_with_their_identity() -> None:
+    catalog = Catalog()
+    send(catalog, "ann/c", 1, PutIdentity("pay", Grants(), b"hash"))
+    pay = ActFor("pay", catalog.identities.by_name["pay"].generation)
+    send(catalog, "pay/c", 1, pay, Deregister("orders", "i-1"))
+
+    send(catalog, "ann/c", 2, RevokeIdentity("pay"))
+
+    assert [client for client, _ in catalog.origins.windows()] == ["ann/c"]
+    assert not list(catalog.origins.bulk())
+
+
+def test_huge_refusals_of_an_older_release_fit_in_a_snapshot_until_the_upgrade() -> None:
+    catalog = Catalog(version=V1)
+    for number in range(34):
+        send(catalog, f"pay/{number // 16}", number, Deregister("x" * 2_000_000, "i-1"))
+
+    chunks = list(dump(catalog))
+
+    assert max(map(len, chunks)) <= CHUNK_BYTES_MAX < sum(map(len, chunks))
+    assert list(load(chunks).origins.windows()) == list(catalog.origins.windows())
+    send(catalog, "ann/c", 1, RaiseVersion(V3))
+    assert len(b"".join(dump(catalog))) < 10_000

@@ -1,7 +1,9 @@
 """The ownership table stays consistent with the catalog under arbitrary writes."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.server.catalog.feed import Feed
 
 from waypost._protocol.commands import (
     ActFor,
@@ -19,6 +21,7 @@ from waypost._protocol.commands import (
     PutCheck,
     PutIdentity,
     PutKey,
+    Refused,
     Register,
     RegisterChecked,
     RevokeIdentity,
@@ -124,3 +127,22 @@ def test_an_admin_who_changes_an_instance_does_not_take_it_along() -> None:
     write(catalog, "b", Register(Instance("s", "x", "h", 1, zone="mended")), quota=None)
 
     assert write(catalog, OPERATOR, RevokeIdentity("b"), RevokeIdentity("a")) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        RegisterChecked(Register(Instance("s", "x", "h", 1)), (Check("a", "ttl"),)),
+        PutKey("\N{GRINNING FACE}" * 1_024, b""),
+        Attach("x" * 4_096, "n", 1_000, 1_000),
+    ],
+)
+def test_check_output_keys_and_session_ids_count_in_bytes(command: Command) -> None:
+    feed = Feed()
+    feed.one(PutIdentity("pay", Grants(), b"hash"))
+    generation = feed.catalog.identities.by_name["pay"].generation
+
+    (outcome,) = feed.apply(ActFor("pay", generation, quota=Quota(9, 9, 4_096)), command)
+
+    assert isinstance(outcome, Refused)
+    assert "bytes" in outcome.message

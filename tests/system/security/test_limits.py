@@ -64,30 +64,38 @@ async def test_instances_stop_at_the_limit_at_every_api(node: Server, server: Mo
         assert (await put(server, pay, "pay/3")).is_success
 
 
-@pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=100_000, checks=100)}])
-async def test_memory_and_probes_stop_at_the_limit(node: Server, server: Mounted) -> None:
-    pay, ddos = await allow(node, "pay", keys=("pay/",)), await allow(node, "ddos")
+@pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=100_000)}])
+async def test_memory_stops_at_the_limit(node: Server, server: Mounted) -> None:
+    pay = await allow(node, "pay", keys=("pay/",))
     meta = {str(n): "x" * 500 for n in range(60)}
-    checks = [{"id": f"c{n}", "kind": "tcp", "target": "127.0.0.1:9"} for n in range(40)]
 
     large = [(await put(server, pay, f"pay/{n}", meta=meta)).is_success for n in range(5)]
     key = await server.client.put("/v1/kv/pay/a", headers=bearer(pay), content=bytes(30_000))
-    probed = [(await put(server, ddos, f"ddos/{n}", checks=checks)).is_success for n in range(4)]
 
     assert large == [True, True, True, False, False]
     assert "--limit bytes=N" in key.text
+
+
+@pytest.mark.parametrize("server_options", [{"limits": Limits(checks=100)}])
+async def test_probes_stop_at_the_limit(node: Server, server: Mounted) -> None:
+    ddos = await allow(node, "ddos")
+    checks = [{"id": f"c{n}", "kind": "tcp", "target": "127.0.0.1:9"} for n in range(40)]
+
+    probed = [(await put(server, ddos, f"ddos/{n}", checks=checks)).is_success for n in range(4)]
+
     assert probed == [True, True, False, False]
     assert node.node.catalog.checks.count == 80
 
 
 async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
-    node: Server, server: Mounted
+    node: Server, server: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(history, "BYTES_MAX", 1 << 20)
     async with connected(node, await allow(node, "pay")) as peer:
         for number in range(50):
-            await peer.register("pay", "1", tags=(str(number).ljust(1_000_000, "x"),))
+            await peer.register("pay", "1", tags=(str(number).ljust(60_000, "x"),))
 
-    assert len(node.node.catalog.history) == history.BYTES_MAX // 1_000_000
+    assert len(node.node.catalog.history) == history.BYTES_MAX // 60_000
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2, watches=1)}])

@@ -88,6 +88,7 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
     # Bind the catalog with MethodType, which is faster to call than functools.partial.
     run_part = MethodType(_run_part, catalog)
+    catalog.origins.is_fair = catalog.version >= V3
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if entry.changes:
         catalog.history.add(entry, applied.changed)
@@ -148,6 +149,7 @@ def run_encoded(catalog: Catalog, encoded: bytes) -> Outcome:
 def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
     if catalog.version < V3 <= command.version:
         instance_commands.repair_serial(catalog)
+        catalog.origins.drop_oversized()
     catalog.version = max(catalog.version, command.version)
     return catalog.version
 

@@ -11,6 +11,10 @@ bounded. A write that is older than its client's window may or may not have been
 refused. A window expires when its client has stopped writing, and a client without a window is
 treated as new.
 
+From cluster version 3, a window holds only numbers. Refusals are saved with the outcomes of
+multi-command writes, whose total size is bounded in bytes. When a table is full, an identity that
+dominates it loses its own entries, so it cannot evict those of other identities.
+
 Invariants:
 
 - Windows are ordered by the time of each client's last new write.
@@ -18,16 +22,17 @@ Invariants:
 - A duplicate changes nothing, including the order of the windows.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from waypost._limits import MESSAGE_CHARS_MAX
 from waypost._protocol.commands import ActFor, LogBatch, Origin, Outcome, Part, Refused, commands_of
 from waypost._protocol.wire import WRITES_PER_CLIENT
-from waypost.errors import TooOld
+from waypost.errors import TooOld, shortened
 from waypost.model import Revision
 
 CLIENTS_MAX: Final = 65_536
@@ -45,6 +50,18 @@ BULK_MAX: Final = 1 << 20
 """The maximum total number of outcomes that are saved for multi-command writes.
 
 The limit bounds the memory that deduplication uses.
+"""
+BULK_BYTES_MAX: Final = 32 << 20
+"""The maximum total size of the saved refusals and outcomes of multi-command writes.
+
+``BULK_MAX`` successful outcomes need less than this, so only refusals can reach the limit.
+"""
+_BULK_WRITE_BYTES: Final = 128
+"""The approximate memory overhead of one saved write, which counts toward ``BULK_BYTES_MAX``."""
+_DOMINANT_SHARE: Final = 8
+"""An identity dominates a table if it has the most entries, and more than 1/8 of the table.
+
+Below that share, the oldest entries of all identities are old enough to be evicted.
 """
 _BULK_WRITE: Final = 8
 """The overhead of saving one multi-command write, measured in outcomes.
@@ -66,8 +83,8 @@ entry at a time would be slow.
 Window = deque[int | Refused | bytes | None]
 """A client's recent writes, flattened into triples of sequence number, revision and outcome.
 
-The outcome is None for a multi-command write, whose outcomes are stored separately and may be
-evicted earlier.
+The outcome is None for a multi-command write or a refusal, whose outcomes are stored separately and
+may be evicted earlier.
 """
 FIELDS: Final = 3
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
@@ -86,7 +103,18 @@ The outcomes are stored encoded, because decoded outcomes need eight times as mu
 class Origins:
     """The recent writes of the most recently active clients."""
 
-    __slots__ = ("_bulk", "_bulk_count", "_bulk_max", "_clients_max", "_windows", "is_read", "mark")
+    __slots__ = (
+        "_bulk",
+        "_bulk_bytes",
+        "_bulk_count",
+        "_bulk_max",
+        "_bulk_size",
+        "_clients_max",
+        "_windows",
+        "is_fair",
+        "is_read",
+        "mark",
+    )
 
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
@@ -97,6 +125,8 @@ class Origins:
         """
         self.mark: Revision = 0
         """The revision of the last expiry. Earlier writes expire next time."""
+        self.is_fair = False
+        """True if the rules of cluster version 3 apply."""
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
@@ -106,7 +136,9 @@ class Origins:
         This dict and ``_windows`` are pruned independently, so outcomes may remain here after their
         client has been removed from ``_windows``.
         """
-        self._bulk_count = 0
+        self._bulk_count = self._bulk_size = 0
+        self._bulk_bytes: Counter[str] = Counter()
+        """The size of the entries in ``_bulk``, by identity."""
 
     def __len__(self) -> int:
         return len(self._windows)
@@ -147,9 +179,9 @@ class Origins:
                 del windows[client]
                 windows[client] = window
                 results = run(part, protocol)
-                window.extend((seq, index, results[0] if len(results) == 1 else None))
-                if len(results) != 1:
-                    self._keep_bulk(client, seq, results)
+                is_number = len(results) == 1 and type(results[0]) is int
+                saved = results[0] if is_number else self._save(client, seq, results)
+                window.extend((seq, index, saved))
             outcomes.append(results)
         return outcomes, repeated
 
@@ -170,7 +202,7 @@ class Origins:
         for client in list(takewhile(is_idle, islice(windows, _EXPIRED_MAX))):
             del windows[client]
         for write in list(takewhile(is_old, islice(bulk, _EXPIRED_MAX))):
-            self._bulk_count -= bulk.pop(write)[0] + _BULK_WRITE
+            self._drop_bulk(write)
         self.mark = index
 
     def restore_window(self, client: str, fields: list[int | Refused | bytes | None]) -> None:
@@ -179,7 +211,23 @@ class Origins:
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         """Restore the outcomes of a multi-command write from a snapshot."""
-        self._keep_bulk(client, seq, outcomes)
+        self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
+
+    def forget(self, identity: str) -> None:
+        """Remove everything that is saved for the clients of an identity."""
+        prefix = f"{identity}/"
+        for client in [client for client in self._windows if client.startswith(prefix)]:
+            del self._windows[client]
+        for write in [write for write in self._bulk if write[0].startswith(prefix)]:
+            self._drop_bulk(write)
+
+    def drop_oversized(self) -> None:
+        """Remove the outcomes that earlier cluster versions saved beyond the current limits."""
+        for client, window in self._windows.items():
+            if Refused in map(type, window):
+                fields = (None if _is_oversized(field) else field for field in window)
+                self._windows[client] = deque(fields, _FULL)
+        self._trim_fairly()
 
     def _apply_slow_path(
         self,
@@ -208,35 +256,83 @@ class Origins:
             return index, _too_old(origin, part)
         results = run(part, protocol)
         at = FIELDS * sum(other < seq for other in seqs)
-        fields[at:at] = seq, index, results[0] if len(results) == 1 else None
+        fields[at:at] = seq, index, self._save(client, seq, results)
         self._windows.pop(client, None)
         self._windows[client] = deque(fields, _FULL)
-        if len(results) != 1:
-            self._keep_bulk(client, seq, results)
         if len(self._windows) > self._clients_max:
-            for oldest in _oldest(self._windows):
+            usage = Counter(map(_identity_of, self._windows) if self.is_fair else ())
+            for oldest in _oldest(self._windows, usage, _identity_of):
                 del self._windows[oldest]
         return index, results
 
-    def _keep_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
-        bulk = self._bulk
+    def _save(self, client: str, seq: int, outcomes: list[Outcome]) -> Outcome | None:
+        """Return the outcome to store in the window, or save the outcomes separately.
+
+        Long refusals are shortened in place, so that a retry receives the same response.
+        """
+        if len(outcomes) == 1 and (type(outcomes[0]) is int or not self.is_fair):
+            return outcomes[0]
+        if self.is_fair and Refused in map(type, outcomes):
+            outcomes[:] = (
+                Refused(each.code, shortened(each.message)) if type(each) is Refused else each
+                for each in outcomes
+            )
+        self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
+        if self.is_fair:
+            self._trim_fairly()
+        while self._bulk_count > self._bulk_max:
+            self._evict_bulk(Counter())
+        return None
+
+    def _put_bulk(self, client: str, seq: int, count: int, packed: bytes) -> None:
         # The key can already exist if the client was dropped from ``_windows`` and then sent the
         # same sequence number again. In that case, discard the old outcomes.
-        if (client, seq) in bulk:
-            self._bulk_count -= bulk.pop((client, seq))[0] + _BULK_WRITE
-        bulk[client, seq] = len(outcomes), _encode(outcomes)
-        self._bulk_count += len(outcomes) + _BULK_WRITE
-        while self._bulk_count > self._bulk_max:
-            for oldest in _oldest(bulk):
-                self._bulk_count -= bulk.pop(oldest)[0] + _BULK_WRITE
+        if (client, seq) in self._bulk:
+            self._drop_bulk((client, seq))
+        self._bulk[client, seq] = count, packed
+        self._bulk_count += count + _BULK_WRITE
+        self._bulk_size += len(packed) + _BULK_WRITE_BYTES
+        self._bulk_bytes[_identity_of(client)] += len(packed) + _BULK_WRITE_BYTES
+
+    def _drop_bulk(self, write: tuple[str, int]) -> None:
+        (count, packed), identity = self._bulk.pop(write), _identity_of(write[0])
+        self._bulk_count -= count + _BULK_WRITE
+        self._bulk_size -= len(packed) + _BULK_WRITE_BYTES
+        self._bulk_bytes[identity] -= len(packed) + _BULK_WRITE_BYTES
+        if not self._bulk_bytes[identity]:
+            del self._bulk_bytes[identity]
+
+    def _trim_fairly(self) -> None:
+        while self._bulk_count > self._bulk_max or self._bulk_size > BULK_BYTES_MAX:
+            self._evict_bulk(self._bulk_bytes)
+
+    def _evict_bulk(self, usage: Counter[str]) -> None:
+        for oldest in _oldest(self._bulk, usage, lambda write: _identity_of(write[0])):
+            self._drop_bulk(oldest)
 
 
 def _column(window: Window, field: int) -> Iterator[int]:
     return cast("Iterator[int]", islice(window, field, None, FIELDS))
 
 
-def _oldest(retained: dict[_Key, Any]) -> list[_Key]:
-    return list(islice(retained, len(retained) // _FORGOTTEN_SHARE or 1))
+def _identity_of(client: str) -> str:
+    """Return the identity that ``Principal`` has prefixed to a client id, or "" if none."""
+    return client[: max(client.find("/"), 0)]
+
+
+def _is_oversized(field: object) -> bool:
+    return type(field) is Refused and len(field.message) > MESSAGE_CHARS_MAX
+
+
+def _oldest(
+    table: dict[_Key, Any], usage: Counter[str], identity_of: Callable[[_Key], str]
+) -> list[_Key]:
+    """Return the keys to evict, which are those of the dominant identity if there is one."""
+    keys: Iterable[_Key] = table
+    most, identity = max(zip(usage.values(), usage, strict=True), default=(0, ""))
+    if most * _DOMINANT_SHARE > usage.total():
+        keys = (key for key in table if identity_of(key) == identity)
+    return list(islice(keys, len(table) // _FORGOTTEN_SHARE or 1))
 
 
 def _too_old(origin: Origin, part: Part) -> list[Outcome]:

@@ -32,6 +32,7 @@ from waypost._protocol.identities import (
     Credential,
     Identity,
 )
+from waypost._protocol.versions import V3
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
@@ -110,6 +111,8 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     if not command.has_operators and (refused := _no_admin_left(table, name, None)):
         return refused
     table.drop(name)
+    if catalog.version >= V3:
+        catalog.origins.forget(name)
     _changed(catalog)
     before = catalog.services.instance_count
     for kind, thing_id in catalog.owners.release_all(name):

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._limits import OUTPUT_BYTES_MAX
 from waypost._protocol.commands import (
     ActFor,
     Attach,
@@ -30,6 +31,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, covers
+from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import OwnerTable, Share, Thing
 from waypost.model import Instance
@@ -81,6 +83,9 @@ def run_as_owner(
     if changes_no_share(owners, acts_for.name, [command]):
         return run(catalog, command)
     claims = _claims(catalog, acts_for.name, command)
+    if catalog.version >= V3:
+        for thing, share in claims.items():
+            share.bytes += _further_bytes(thing, share)
     if acts_for.quota is None:
         claims = _without_takeovers(catalog, claims)
     elif claims and (refused := owners.excess(claims, acts_for.quota)):
@@ -131,6 +136,17 @@ def _claims(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]
             return {(LOCK_SESSION, command.id): Share(name, bytes=size)}
         case _:
             return {}
+
+
+def _further_bytes(thing: Thing, share: Share) -> int:
+    """Return the bytes that a resource uses but that cluster versions before 3 did not count.
+
+    Each check reserves room for its longest output, because probes write it without an identity.
+    """
+    kind, name = thing
+    if kind == KEY:
+        return len(name.encode()) - len(name)
+    return len(name.encode()) if kind == SESSION else share.checks * OUTPUT_BYTES_MAX
 
 
 def _claim_of_instance(

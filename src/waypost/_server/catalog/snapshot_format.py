@@ -53,8 +53,8 @@ The list of each session's instances is not stored, because it can be rebuilt fr
 
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from itertools import chain, islice
-from typing import Any, Final, TypeVar
+from itertools import chain
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
@@ -101,33 +101,26 @@ CHUNK_BYTES: Final = 128 * 1024
 
 A chunk of this size takes at most two milliseconds to encode.
 """
+_CHUNK_BYTES_MAX: Final = 4 << 20
+"""The size at which a chunk is split, even in the middle of a frame.
+
+Snapshot files and peer messages limit the size of a chunk, and older releases stored single rows
+that exceed those limits.
+"""
 _ROWS_PER_FRAME: Final = 256
 """The maximum number of rows per frame. Small frames are quick to encode and decode."""
 _CHECKED_PER_FRAME: Final = 64
-"""The maximum number of instances or nodes whose checks are written in one frame.
-
-This limit keeps a frame below ``FRAME_BYTES_MAX`` even in the worst case, where every instance or
-node has 64 checks of 12 KiB each.
-"""
-_OUTCOMES_PER_FRAME: Final = 4_096
-"""The number of write outcomes after which a new frame is started.
-
-The value matches the maximum number of commands in one write.
-"""
-_VALUE_BYTES_PER_FRAME: Final = 64 * 1024
-"""The total size of key-value data after which a new frame is started.
-
-Small frames are quick to encode.
-"""
+"""The maximum number of instances or nodes per frame of checks, whose rows are slower to decode."""
+_BYTES_PER_FRAME: Final = 64 * 1024
+"""The size of the rows after which a new frame is started. Small frames are quick to encode."""
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 """The maximum size of a frame.
 
-Even a frame with 256 records of maximum size fits within this limit, so a larger frame indicates
-corruption.
+A frame holds at most one large row, and no release has stored a row of half this size. A larger
+frame therefore indicates corruption.
 """
 _HEADER_BYTES: Final = 8
 """The size of a frame header, which has a 4-byte length and a 4-byte checksum."""
-_Row = TypeVar("_Row")
 
 
 class _SnapshotHead(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
@@ -324,7 +317,9 @@ def _dump(catalog: Catalog, chunk_bytes: int, with_history: bool) -> Iterator[by
             frames += (len(data).to_bytes(4, "big"), checksum.to_bytes(4, "big"), data)
             size += len(data) + _HEADER_BYTES
             if size >= chunk_bytes:
-                yield b"".join(frames)
+                chunk = b"".join(frames)
+                for start in range(0, size, _CHUNK_BYTES_MAX):
+                    yield chunk[start : start + _CHUNK_BYTES_MAX]
                 frames.clear()
                 size = 0
         if frames:
@@ -416,57 +411,28 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
         (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
         (_KeyspaceRows([], rows, []) for rows in _batches(delays)),
         (_KeyspaceRows([], [], rows) for rows in _batches(graves)),
-        _pair_frames(keys.chunks()),
+        map(_Pairs, _batches(chain.from_iterable(keys.chunks()))),
     )
-
-
-def _pair_frames(chunks: list[list[Pair]]) -> Iterator[_Payload]:
-    """Group key-value pairs into frames, limiting the pair count and data size of each frame."""
-    pairs: list[Pair] = []
-    size = 0
-    for pair in chain.from_iterable(chunks):
-        pairs.append(pair)
-        size += len(pair.value)
-        if size >= _VALUE_BYTES_PER_FRAME or len(pairs) == _ROWS_PER_FRAME:
-            yield _Pairs(pairs)
-            pairs, size = [], 0
-    if pairs:
-        yield _Pairs(pairs)
 
 
 def _session_frames(shards: Iterable[list[Session]]) -> Iterator[_Payload]:
     for shard in shards:
-        for sessions in _batches(shard):
-            yield _Sessions(
-                [
-                    _SessionRow(each.id, each.node, each.attachment, each.ttl_ms, each.grace_ms)
-                    for each in sessions
-                ]
-            )
+        rows = (_SessionRow(s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in shard)
+        yield from map(_Sessions, _batches(rows))
 
 
 def _origin_frames(
     windows: Iterable[tuple[str, Window]], bulk: Iterable[tuple[tuple[str, int], PackedOutcomes]]
 ) -> Iterator[_Payload]:
-    for some in _batches(windows):
-        yield _Windows([(client, list(window)) for client, window in some])
-    rows: list[Any] = []
-    outcomes = 0
-    for (client, seq), (count, packed) in bulk:
-        rows.append((client, seq, msgspec.Raw(packed)))
-        outcomes += count
-        if outcomes >= _OUTCOMES_PER_FRAME or len(rows) == _ROWS_PER_FRAME:
-            yield _Bulk(rows)
-            rows, outcomes = [], 0
-    if rows:
-        yield _Bulk(rows)
+    yield from map(_Windows, _batches((client, list(window)) for client, window in windows))
+    writes = ((client, seq, msgspec.Raw(packed)) for (client, seq), (_, packed) in bulk)
+    yield from map(_Bulk, _batches(writes))
 
 
 def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
     for service in services:
         orphans = list(service.orphans)
-        for rows in _batches(service.rows.values()):
-            records: list[Any] = list(map(msgspec.Raw, rows))
+        for records in _encoded_batches(service.rows.values()):
             yield _Records(service.name, service.revision, service.bucket, orphans, records)
             orphans = []
 
@@ -477,8 +443,8 @@ def _check_frames(
     nodes: dict[NodeName, NodeEntry],
     revisions: dict[ServiceName, Revision],
 ) -> Iterator[_Payload]:
-    for checked in _batches(instances.items(), _CHECKED_PER_FRAME):
-        yield _Checked([(*key, each.declared, each.why, each.checks) for key, each in checked])
+    checked = ((*key, each.declared, each.why, each.checks) for key, each in instances.items())
+    yield from map(_Checked, _batches(checked, _CHECKED_PER_FRAME))
     for of_nodes in _batches(node_checks.items(), _CHECKED_PER_FRAME):
         yield _NodeChecks(of_nodes)
     for entries in _batches(nodes.values(), _CHECKED_PER_FRAME):
@@ -487,19 +453,37 @@ def _check_frames(
         yield _CheckRevisions(rows)
 
 
-def _batches(rows: Iterable[_Row], count: int = _ROWS_PER_FRAME) -> Iterator[list[_Row]]:
-    left = iter(rows)
-    while batch := list(islice(left, count)):
+def _batches(rows: Iterable[object], count: int = _ROWS_PER_FRAME) -> Iterator[list[Any]]:
+    """Encode rows, and group them into the contents of frames."""
+    return _encoded_batches(map(_encoder.encode, rows), count)
+
+
+def _encoded_batches(rows: Iterable[bytes], count: int = _ROWS_PER_FRAME) -> Iterator[list[Any]]:
+    """Group encoded rows into the contents of frames, limiting both their number and their size."""
+    batch: list[msgspec.Raw] = []
+    size = 0
+    for row in rows:
+        batch.append(msgspec.Raw(row))
+        size += len(row)
+        if size >= _BYTES_PER_FRAME or len(batch) == count:
+            yield batch
+            batch, size = [], 0
+    if batch:
         yield batch
 
 
 def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
     checksum = 0
     number = 0
-    rest = b""
+    rest = bytearray()
+    needed = 0
     for chunk in chunks:
+        # Collect the chunks of a large frame first, so that each byte is copied only a few times.
+        if len(rest) + len(chunk) < needed:
+            rest += chunk
+            continue
         data = memoryview(rest + chunk if rest else chunk)
-        start = 0
+        start = needed = 0
         while len(data) - start >= _HEADER_BYTES:
             size = int.from_bytes(data[start : start + 4], "big")
             if size > FRAME_BYTES_MAX:
@@ -508,6 +492,7 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
                 )
             end = start + _HEADER_BYTES + size
             if end > len(data):
+                needed = end - start
                 break
             payload = data[start + _HEADER_BYTES : end]
             checksum = crc32(payload, checksum)
@@ -519,7 +504,7 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
                 raise _damaged(f"frame {number} cannot be decoded ({error})") from error
             start = end
             number += 1
-        rest = bytes(data[start:])
+        rest = bytearray(data[start:])
     if rest:
         raise _damaged(f"it is truncated in frame {number}")
 
