@@ -392,6 +392,7 @@ class Node:
         self.freshness.tick(now)
         self._liveness.tick(now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
+        self.connection_tracker.tick(now)
         self.cluster_version.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()

@@ -1,18 +1,22 @@
 """DNS over TCP (RFC 7766). Replies to pipelined queries may be sent out of order.
 
 A connection is closed after ``IDLE_S`` without a query, and reading pauses while the client is not
-reading its replies. New connections are rejected above ``CONNECTIONS_MAX``, or when the node is
-short of file descriptors.
+reading its replies. New connections are rejected when the node is short of file descriptors. Above
+``CONNECTIONS_MAX``, a connection of the network with the most connections is closed.
 """
 
 import asyncio
 import struct
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, cast
 
 from waypost._server.api.dns.message import HEADER
 from waypost._server.api.dns.metrics import DnsMetrics
-from waypost._server.transport.fd_limits import Files
+from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
+from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.transport.allowed_addresses import network_of
+from waypost.errors import Overloaded
 
 IDLE_S: Final = 30.0
 """The time after which an idle connection is closed.
@@ -40,10 +44,12 @@ class DnsConnection(asyncio.Protocol):
         connections: "set[DnsConnection]",
         answer: "Callable[[DnsConnection, bytes], None]",
         counts: DnsMetrics,
-        files: Files,
+        connection_tracker: ConnectionTracker,
     ) -> None:
         self._all = connections
-        self._files = files
+        self._connection_tracker = connection_tracker
+        self._client_info: ClientInfo
+        self._network = ""
         self._answer = answer
         self._counts = counts
         self._buffer = bytearray()
@@ -55,14 +61,27 @@ class DnsConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.peer = transport.get_extra_info("peername")
+        self._client_info = self._connection_tracker.enter_by("dns", transport)
+        self._network = network_of(self._client_info.address)
         if len(self._all) >= CONNECTIONS_MAX:
-            self._transport.abort()
-        elif not self._files.admit("dns"):
+            self._least_entitled().abort()
+        elif not self._connection_tracker.node.files.admit("dns"):
             self._transport.close()
         self._all.add(self)
         self._start_idle_timer()
 
+    def _least_entitled(self) -> "DnsConnection":
+        """Return a connection of the network that has the most, or this one if that is its own."""
+        counts = Counter(each._network for each in self._all)
+        ((network, most),) = counts.most_common(1)
+        if most <= counts[self._network] + 1:
+            return self
+        other = next(each for each in self._all if each._network == network)
+        self._all.remove(other)
+        return other
+
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._client_info.leave()
         self._timer.cancel()
         self._all.discard(self)
 
@@ -73,10 +92,12 @@ class DnsConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         """Stop reading queries, because the client is not reading its replies."""
         self._is_write_paused = True
+        self._client_info.note_unread(self._transport.get_write_buffer_size())
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
+        self._client_info.note_unread(0)
         self._answer_all()
 
     def _answer_all(self) -> None:
@@ -98,6 +119,10 @@ class DnsConnection(asyncio.Protocol):
             count += 1
             self._answer(self, query)
         del data[:at]
+        try:
+            self._client_info.hold(UNFINISHED, len(data))
+        except Overloaded:
+            self.abort()
         if count:
             self._timer.cancel()
             self._start_idle_timer()

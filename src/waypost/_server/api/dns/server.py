@@ -182,7 +182,10 @@ class DnsServer:
 
     def _connected(self) -> DnsConnection:
         return DnsConnection(
-            self._connections, self._answer_connection, self._counts, self._registry.files
+            self._connections,
+            self._answer_connection,
+            self._counts,
+            self._registry.connection_tracker,
         )
 
     def _answer_connection(self, connection: DnsConnection, data: bytes) -> None:

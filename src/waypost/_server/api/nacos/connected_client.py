@@ -31,7 +31,7 @@ from waypost._server.api.nacos.write_queue import WriteQueue
 from waypost._server.catalog.permissions import session_of
 from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost._server.interop.nacos.names import NacosName
-from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
+from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.operations.services import write_for
@@ -122,10 +122,9 @@ class ConnectedClient(GrpcConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._client_info = self._node.connection_tracker.enter_by(NACOS, transport)
-        self._usage = self._node.connection_tracker.usage_of(None, self._client_info.address)
+        self.client_info = self._node.connection_tracker.enter_by(NACOS, transport)
         try:
-            self._client_info.count_as_unauthenticated()
+            self.client_info.count_as_unauthenticated()
             self._server.admit(self)
         except Unavailable:
             self.close()
@@ -135,8 +134,7 @@ class ConnectedClient(GrpcConnection):
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
             self.last_contact_ns = now_ns  # Measure the lease from the time of the disconnect.
         self._server.clients.discard(self)
-        self._client_info.leave()
-        self.hold_unread(0)
+        self.client_info.leave()
         if self._subscriber is not None:
             self._subscriber.close()
             self._subscriber = None
@@ -158,8 +156,7 @@ class ConnectedClient(GrpcConnection):
             return
         if size > UNREAD_BYTES_MAX:
             raise Invalid(f"A connection may buffer at most {UNREAD_BYTES_MAX} bytes of requests.")
-        assert self._usage is not None, "Only admins are exempt from usage limits."
-        self._usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, size - self._unread_bytes)
+        self.client_info.hold_more(UNFINISHED, size - self._unread_bytes)
         self._unread_bytes = size
 
     def tick(self, now_ns: int) -> None:
@@ -198,7 +195,7 @@ class ConnectedClient(GrpcConnection):
         if token == known and node.wall_ms() < ends_ms:
             return principal
         token_hash, ends_ms = token_hash_of(node, token)
-        principal = self._client_info.identify("", [token_hash] if token else [])
+        principal = self.client_info.identify("", [token_hash] if token else [])
         principal = self._principals.setdefault(
             None if principal is None else principal.sha256, principal
         )
@@ -213,7 +210,7 @@ class ConnectedClient(GrpcConnection):
         self._login = "", 0, None
         try:
             for principal in self._principals.values():
-                self._client_info.require_tls(principal)
+                self.client_info.require_tls(principal)
                 if principal is not None:
                     before = principal.identity.grants, principal.is_limited
                     principal.refresh()
@@ -272,9 +269,9 @@ class ConnectedClient(GrpcConnection):
 
     def _refuse(self, call: int, kind: type[Message], error: WaypostError) -> None:
         if isinstance(error, Unauthenticated):
-            self._client_info.note_refusal(error)
+            self.client_info.note_refusal(error)
         elif isinstance(error, Denied):
-            self._client_info.note("denied", kind.__name__)
+            self.client_info.note("denied", kind.__name__)
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _NODE_ERRORS:
             # Close the connection, because the Go client only retries a failed registration after
@@ -310,7 +307,7 @@ class ConnectedClient(GrpcConnection):
             case InstanceRequest():
                 name, host = request.name(), request.host()
                 session = await self._session_of(principal) if host.ephemeral else ""
-                await server.registrations.register(name, host, session, self._client_info.address)
+                await server.registrations.register(name, host, session, self.client_info.address)
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(), request.instances or []

@@ -20,6 +20,9 @@ from typing import Final, cast
 
 import ngh2
 
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX, write_to_tls
 from waypost.errors import ProtocolViolation, WaypostError
 
 log = logging.getLogger("waypost.api.nacos")
@@ -31,6 +34,11 @@ UNSENT_BYTES_MAX: Final = 256 << 10
 
 The server stops processing requests from a slow client, so that the send buffer does not keep
 growing.
+"""
+_SMALL_BYTES: Final = 2_048
+"""The size up to which a request in progress is only limited by ``CALLS_MAX``.
+
+Ordinary registrations are smaller, so they avoid the cost of the accounting.
 """
 _BATCH_SIZE: Final = 64
 """The number of socket reads to process before the responses are sent.
@@ -103,6 +111,9 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._unread: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_paused = False
+        self._handling: dict[int, int] = {}
+        """The sizes of the large messages whose calls have no response yet, by call id."""
+        self.client_info: ClientInfo
 
     @abstractmethod
     def call_received(self, call: int, message: bytes) -> None:
@@ -133,6 +144,8 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def respond(self, call: int, message: bytes) -> None:
         http2 = self._http2
+        if self._handling and (size := self._handling.pop(call, 0)):
+            self.client_info.hold_more(UNFINISHED, -size)
         try:
             http2.send_response(call, _HEADERS)
             http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
@@ -171,7 +184,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def write(self, data: bytes) -> None:
         if data and not self._transport.is_closing():
-            self._transport.write(data)
+            write_to_tls(self._transport, data)
+        if not self.is_closed:
+            unsent = self._http2.queued_body_size() + self._transport.get_write_buffer_size()
+            self.client_info.note_unread(unsent if unsent > BUFFERED_BYTES_MAX else 0)
 
     def fail(self, error: Exception) -> None:
         """Log an error that this connection caused, and close the connection."""
@@ -195,6 +211,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def resume_writing(self) -> None:
         self._is_paused = False
         self._transport.resume_reading()
+        self._stages.send(self)
         self.data_received(b"")
 
     def data_received(self, data: bytes) -> None:
@@ -281,4 +298,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             self.message_received(message)
         else:
             self._expected.remove(call)
+            if len(message) > _SMALL_BYTES:
+                self.client_info.hold_more(UNFINISHED, len(message))
+                self._handling[call] = len(message)
             self.call_received(call, message)

@@ -60,8 +60,10 @@ class Pusher:
 class PushSubscription(ABC):
     """One client's subscription to a service or a configuration."""
 
-    def __init__(self, client: "Subscriber", principal: Principal | None) -> None:
+    def __init__(self, client: "Subscriber", principal: Principal | None, size: int) -> None:
         self.client = client
+        self.size = size
+        """The approximate number of bytes that the subscription's names and filters use."""
         self.usage: Usage | None = None if principal is None else principal.usage
         self.is_due = False
         self.push_id = ""
@@ -95,7 +97,7 @@ class ServiceSubscription(PushSubscription):
     def __init__(
         self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str
     ) -> None:
-        super().__init__(client, principal)
+        super().__init__(client, principal, 3 * len(f"{hosts.name.grouped}{clusters}".encode()))
         self._reads = hosts.reads
         self._hosts = hosts
         self._clusters = clusters
@@ -141,9 +143,9 @@ class ConfigSubscription(PushSubscription):
     def __init__(
         self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
     ) -> None:
-        super().__init__(client, principal)
-        self._reads = reads
         self._key = key_of(config)
+        super().__init__(client, principal, 3 * len(self._key.encode()))
+        self._reads = reads
         self._fields = config.as_sent()
 
     def begin(self) -> None:
@@ -174,8 +176,7 @@ class Subscriber:
                 f"This connection has reached the limit of {WATCHES_PER_CONNECTION_MAX} "
                 "subscriptions. Cancel some of them first."
             )
-        if subscription.usage is not None:
-            subscription.usage.take("watches", subscription.usage.limits.watches)
+        self._connection.client_info.hold_watch(subscription.usage, subscription.size)
         self._subscriptions[key] = subscription
         subscription.begin()
 
@@ -184,8 +185,7 @@ class Subscriber:
             subscription.end()
             subscription.is_due = False
             self._unacknowledged.pop(subscription.push_id, None)
-            if subscription.usage is not None:
-                subscription.usage.give_back("watches")
+            self._connection.client_info.release_watch(subscription.usage, subscription.size)
 
     def close(self) -> None:
         for key in list(self._subscriptions):

@@ -20,7 +20,8 @@ from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, en
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
-from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
+from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import scheduler
@@ -57,6 +58,8 @@ WRITES_UNDER_WAY_MAX: Final = 1_024
 The limit bounds the memory that one client can use, and is high enough for clients that pipeline
 many writes.
 """
+_FRAME_BYTES: Final = 128
+"""The approximate memory that a small request uses while it waits to be handled."""
 _RECORD_BYTES: Final = 16 << 10
 """The maximum payload size of one TLS record.
 
@@ -158,18 +161,25 @@ class NativeConnection(asyncio.Protocol):
             self.transport.pause_reading()
         elif self._handler.is_handshake_done or not self._divert_first_frames(frames):
             self._take(frames)
-        if self.client_info.principal is not None:
-            self._count_unfinished(self._reader.unfinished_bytes)
+        if (
+            self._reader.unfinished_bytes != self._unfinished_bytes
+            and self._handler.is_handshake_done
+        ):
+            self._count_unfinished()
 
-    def _count_unfinished(self, count: int) -> None:
-        usage = None if self.client_info.principal is None else self.client_info.principal.usage
-        if count != self._unfinished_bytes and usage is not None:
-            try:
-                usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, count - self._unfinished_bytes)
-                self._unfinished_bytes = count
-            except Overloaded as error:
-                self._reader = FrameReader(0)
-                self.hang_up(error)
+    def _count_unfinished(self) -> None:
+        self._unfinished_bytes = self._reader.unfinished_bytes
+        try:
+            self.client_info.hold(UNFINISHED, self._unfinished_bytes)
+        except Overloaded as error:
+            self._reader = FrameReader(0)
+            self.hang_up(error)
+
+    def _count_unread(self) -> None:
+        """Count the responses that a slow client has not read, and the requests behind them."""
+        if self.is_slow and self.transport is not None:
+            waiting = _FRAME_BYTES * len(self._held_back)
+            self.client_info.note_unread(self.transport.get_write_buffer_size() + waiting)
 
     def pause_writing(self) -> None:
         """Stop reading requests, because the client is not reading its responses."""
@@ -178,6 +188,7 @@ class NativeConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.is_slow = False
+        self.client_info.note_unread(0)
         self._update_reading()
         self._handler.catch_up()
 
@@ -202,7 +213,6 @@ class NativeConnection(asyncio.Protocol):
         self._is_open = False
         self.transport = None
         self._reader = FrameReader(0)
-        self._count_unfinished(0)
         self.client_info.leave()
         self._server.left(self)
         self._node.clients.disconnected()
@@ -223,6 +233,7 @@ class NativeConnection(asyncio.Protocol):
                 take(*frame)
                 if not self._is_reading:
                     self._held_back.extend(coming)
+                    self._count_unread()
         except ProtocolViolation as violation:
             self.hang_up(violation)
 
@@ -396,6 +407,8 @@ class NativeConnection(asyncio.Protocol):
             return
         if not (self.is_tls or self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
+            if self.is_slow:
+                self._count_unread()
             return
         # Buffer the frame so that several frames are sent in one write. Writing to the transport is
         # more expensive than building a typical response, especially with TLS.
@@ -409,7 +422,11 @@ class NativeConnection(asyncio.Protocol):
         """Write the buffered frames to the transport."""
         frames, self._outbox = self._outbox, bytearray()
         if frames and self.transport is not None and not self.transport.is_closing():
-            self.transport.write(frames)
+            if self.is_tls:
+                write_to_tls(self.transport, frames)
+            else:
+                self.transport.write(frames)
+            self._count_unread()
 
     def fault(self, frame_id: int, error: WaypostError) -> None:
         """Send an error for a request, or for the whole connection if ``frame_id`` is 0."""

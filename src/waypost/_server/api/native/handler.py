@@ -24,6 +24,7 @@ from waypost._limits import (
     COMMANDS_PER_WRITE_MAX,
     DRAIN_MS_MAX,
     SESSION_CHARS_MAX,
+    STRING_CHARS_MAX,
 )
 from waypost._protocol import wire
 from waypost._protocol.certificates import client_certificate, requested_key
@@ -54,6 +55,7 @@ from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
 from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
+from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
 from waypost._server.registry.chunking import pause
 from waypost._server.registry.node import Node
@@ -95,6 +97,10 @@ TASKS_MAX: Final = 256
 
 Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
 """
+_TASK_BYTES: Final = 1_024
+"""The approximate memory that a waiting task uses."""
+_TAG_BYTES: Final = 64
+"""The approximate memory that a decoded tag uses in addition to its text."""
 _LISTED_AT_ONCE: Final = 2_000
 """The largest instance count for which the service list is built synchronously.
 
@@ -682,7 +688,10 @@ class RequestHandler:
         else:
             # This lookup raises Denied if the client lacks access, before a task is started.
             reads.catalog.service(service)
-            self._respond_later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
+            size = len(wire.encode(request)) + _TAG_BYTES * len(request.query.tags)
+            self._respond_later(
+                frame_id, wire.RESOLVED, lambda: self._across.resolve(request), size
+            )
 
     def _list(self, frame_id: int, min_revision: int) -> None:
         reads = self._reads
@@ -697,6 +706,7 @@ class RequestHandler:
 
     def _drain(self, frame_id: int, drain: wire.Drain) -> None:
         service = validate_service(drain.service)
+        validate_sizes(self._node.catalog, [Deregister(service, drain.id, drain.incarnation)])
         validate_instance_id(drain.id)
         self._require(wire.DRAIN, "drain", service)
         if not 0 <= drain.deadline_ms <= DRAIN_MS_MAX:
@@ -728,13 +738,20 @@ class RequestHandler:
         return self._connection.client_info.address
 
     def _respond_later(
-        self, frame_id: int, kind: int, work: Callable[[], Coroutine[Any, Any, object]]
+        self,
+        frame_id: int,
+        kind: int,
+        work: Callable[[], Coroutine[Any, Any, object]],
+        size: int = STRING_CHARS_MAX,
     ) -> None:
+        """Respond from a task. ``size`` is the memory that the request holds until then."""
         if len(self._tasks) >= TASKS_MAX:
             raise Overloaded(
                 f"This connection already has {TASKS_MAX} slow requests in progress. Wait for "
                 "some of them to finish."
             )
+        client_info, size = self._connection.client_info, _TASK_BYTES + size
+        client_info.hold_more(WATCHED, size)
 
         async def run() -> None:
             PRINCIPAL.set(self._principal)
@@ -744,6 +761,8 @@ class RequestHandler:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)
+            finally:
+                client_info.hold_more(WATCHED, -size)
             # The request may have rotated the secret and invalidated this client's token, so
             # recheck the client's access.
             if kind == wire.ALLOWED:

@@ -150,8 +150,8 @@ class NativeWatches:
                 "a single watch for all services, or open another connection."
             )
         usage = self._usage = None if principal is None else principal.usage
-        if usage is not None:
-            usage.take("watches", usage.limits.watches)
+        size = len(service.encode())
+        self._connection.client_info.hold_watch(usage, size)
         native = NativeWatch(self._connection, watch_id, reads.across_sites())
         self._open[watch_id] = native
         if limited is not None and is_partial:
@@ -199,8 +199,8 @@ class NativeWatches:
             if native.consumer is not None:
                 self._node.observers.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
-            if self._usage is not None:
-                self._usage.give_back("watches")
+            size = len(native.watcher.service.encode())
+            self._connection.client_info.release_watch(self._usage, size)
 
     def seen(self, watch_id: int, revision: int) -> None:
         """Record that the client has applied the watch's updates up to ``revision``."""

@@ -28,6 +28,8 @@ _GONE = ""
 """The version recorded for a resource that has been reported as removed."""
 _UNKNOWN = "unknown"
 """The version recorded for a resource that must be resent even if the client has it."""
+_VERSION_CHARS_MAX = 64
+"""The length above which a client's version is not stored. Resource versions are much shorter."""
 
 
 class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
@@ -89,7 +91,9 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
     def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
         for name, version in versions.items():
             if subscription.covers(name):
-                subscription.sent[name] = version or _UNKNOWN
+                subscription.sent[name] = (
+                    version if 0 < len(version) <= _VERSION_CHARS_MAX else _UNKNOWN
+                )
                 subscription.dirty[name] = None
 
     def _compose(self, kind: Kind) -> Response | None:

@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
+from waypost._limits import TEXT_CHARS_MAX
 from waypost._server.api.xds.delta import DeltaRequest
 from waypost._server.api.xds.resources import Resource
 from waypost._server.api.xds.sotw import SotwRequest
 from waypost._server.api.xds.stream import Response
 from waypost._server.interop import protobuf
-from waypost.errors import Invalid
+from waypost.errors import Invalid, shortened
 
 _discovery: Final[Any] = import_module("envoy.service.discovery.v3.discovery_pb2")
 _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError
@@ -89,12 +90,12 @@ def _parsed(kind: Any, data: bytes) -> Any:
 
 
 def _error(message: Any) -> str | None:
-    return message.error_detail.message if message.HasField("error_detail") else None
+    return shortened(message.error_detail.message) if message.HasField("error_detail") else None
 
 
 def _client(message: Any) -> str:
     node = message.node
-    return " ".join(filter(None, (node.id, node.user_agent_name)))
+    return shortened(" ".join(filter(None, (node.id, node.user_agent_name))), TEXT_CHARS_MAX)
 
 
 def _resources(resources: list[Resource]) -> Iterator[bytes]:

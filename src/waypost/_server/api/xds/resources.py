@@ -225,7 +225,8 @@ class ResourceCache:
         found = cached.get((kind, name))
         if found is None:
             found = encode_resource(kind, name, service, records.values())
-            if len(cached) < _NAMES_PER_SERVICE_MAX:
+            is_short = len(name) <= len(name_of(service)) + len(":65535")
+            if is_short and len(cached) < _NAMES_PER_SERVICE_MAX:
                 cached[kind, name] = found
             if kind == EDS:
                 self._warn_unreachable(service, [r.instance.host for r in records.values()])

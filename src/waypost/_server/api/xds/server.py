@@ -7,7 +7,7 @@ works with uvloop, and only occupies the loop while a message is being processed
 import asyncio
 import contextlib
 import errno
-from collections.abc import Callable, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from functools import partial
 from typing import Final, cast
 from urllib.parse import unquote
@@ -29,8 +29,10 @@ from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
-from waypost._server.registry.auth.limits import share_of
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX, UNREAD_BYTES_MAX
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
@@ -53,6 +55,16 @@ _FILES_SHARE: Final = 16
 The gRPC library accepts xDS connections directly, so the node cannot count them. The node reserves
 a fixed share of its file descriptors for them instead.
 """
+_REVISION_DIGITS_MAX: Final = 18
+"""The maximum length of the revision in a client's version. Any such number fits in 63 bits."""
+_WRITE_S: Final = 30.0
+"""How long a client may leave a large response unread. The HTTP server has the same timeout."""
+_ROOM_S: Final = 0.1
+"""How often a stream checks whether the other streams of its client have read their responses.
+
+The interval is short compared with the time that those responses need.
+"""
+_UNREAD: Final = "bytes of unread xDS responses"
 _STOP_S: Final = 0.2
 """The time that the gRPC server waits for open streams during shutdown.
 
@@ -150,8 +162,10 @@ class XdsServer:
         self.streams.wake_all()
 
     @contextlib.contextmanager
-    def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Principal | None]:
-        """Authenticate a stream and yield its principal.
+    def admitted(
+        self, context: _Context, is_behind_front: bool
+    ) -> Generator[tuple[Principal | None, ClientInfo]]:
+        """Authenticate a stream, and yield its principal and its client.
 
         The stream counts toward the principal's stream limit until the context exits.
         """
@@ -180,7 +194,7 @@ class XdsServer:
             with share_of(
                 None if principal is None else principal.usage, "xDS streams", STREAMS_MAX
             ):
-                yield None if self.mode == "open" else principal
+                yield None if self.mode == "open" else principal, client_info
 
     def filtered_for(self, principal: Principal | None) -> Source:
         """Return the resources that a principal may see."""
@@ -204,7 +218,8 @@ class XdsServer:
         # Only wait in a multi-node cluster. A single node cannot lag behind a leader. If its
         # revision is lower than the client's revision, the node has lost its data and would never
         # catch up.
-        if cluster == self._node.cluster and revision.isdecimal() and self._node.native_addresses:
+        is_revision = revision.isdecimal() and len(revision) <= _REVISION_DIGITS_MAX
+        if cluster == self._node.cluster and is_revision and self._node.native_addresses:
             await self._registry.unfiltered.make_fresh(Resolve("", min_revision=int(revision)))
 
     async def make_certain(self) -> None:
@@ -226,6 +241,8 @@ class _StreamHandler:
         self._make = make
         self.stream: SotwStream | DeltaStream
         self._principal: Principal | None = None
+        self._client_info: ClientInfo
+        self._size = 0
         self._client = ""
         self._due = asyncio.Event()
 
@@ -238,7 +255,8 @@ class _StreamHandler:
         status: tuple[grpc.StatusCode, str] | None = None
         streams = self._server.streams
         try:
-            with self._server.admitted(self._context, is_behind_front) as self._principal:
+            with self._server.admitted(self._context, is_behind_front) as admitted:
+                self._principal, self._client_info = admitted
                 self.stream = self._make(self._server.filtered_for(self._principal))
                 streams.begin(self)
                 async with asyncio.TaskGroup() as group:
@@ -249,6 +267,8 @@ class _StreamHandler:
             status = _status_of(errors.exceptions[0])
         finally:
             streams.end(self)
+            if self._size:
+                self._client_info.hold_more(WATCHED, -self._size)
         if status is not None:
             await self._context.abort(*status)
 
@@ -274,6 +294,8 @@ class _StreamHandler:
             if delta.initial:
                 await self._server.make_certain()
             refusal = stream.receive(delta)
+        self._client_info.hold_more(WATCHED, stream.size - self._size)
+        self._size = stream.size
         self._client = self._client or client
         if refusal is not None:
             self._server.streams.refusal(refusal, self._client)
@@ -285,7 +307,9 @@ class _StreamHandler:
             self._due.clear()
             while (response := self.stream.take()) is not None:
                 self._server.streams.responses += 1
-                await self._context.write(encode(response, self._server.version))
+                size = sum(len(resource.body) for resource in response.resources)
+                async with _room_for(size, self._client_info):
+                    await self._context.write(encode(response, self._server.version))
             await self._due.wait()
 
     def _check_principal(self) -> None:
@@ -301,6 +325,27 @@ class _StreamHandler:
         principal.refresh()
         if principal.identity.grants != before:
             raise Unavailable("The grants of this client have changed. Reconnect to continue.")
+
+
+@contextlib.asynccontextmanager
+async def _room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
+    """Wait until a client has room for another unread response, and limit the time to send it."""
+    if size <= BUFFERED_BYTES_MAX or (usage := client_info.usage) is None:
+        yield
+        return
+    size = min(size, UNREAD_BYTES_MAX)
+    while True:
+        with contextlib.suppress(Overloaded):
+            usage.take(_UNREAD, UNREAD_BYTES_MAX, size)
+            break
+        await asyncio.sleep(_ROOM_S)
+    try:
+        async with asyncio.timeout(_WRITE_S):
+            yield
+    except TimeoutError:
+        raise Unavailable("The client did not read a response in time. Reconnect.") from None
+    finally:
+        usage.give_back(_UNREAD, size)
 
 
 def _status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:

@@ -125,7 +125,12 @@ class SotwStream(XdsStream[_SotwSubscription]):
             elif before is None or before.version != resource.version:
                 changed[name] = resource
                 size += len(resource.body)
-        subscription.sent.update(changed)
+        for name, resource in changed.items():
+            # Only a full-state response repeats unchanged resources, so only it needs their bodies.
+            is_repeated = kind in FULL_STATE_KINDS
+            subscription.sent[name] = (
+                resource if is_repeated else Resource(name, resource.version, b"")
+            )
         for name in gone:
             del subscription.sent[name]
         subscription.dirty = left

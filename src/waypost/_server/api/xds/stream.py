@@ -10,9 +10,10 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from waypost._limits import STRING_CHARS_MAX
 from waypost._server.api.xds.names import name_of, service_of
 from waypost._server.api.xds.resources import CDS, IN_ORDER, Kind, Resource
-from waypost.errors import Overloaded
+from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 
 _Sent = TypeVar("_Sent")
@@ -24,11 +25,28 @@ NAMES_MAX: Final = 50_000
 The limit bounds the memory that one client can use. A client that needs more resources can use a
 wildcard subscription.
 """
+_NAME_BYTES: Final = 128
+"""The approximate memory overhead of one subscribed name."""
 RESPONSE_BYTES_MAX: Final = 65_536
 """The size above which a response is split, if the protocol variant allows splitting.
 
 The value is far below gRPC's default message size limit of 4 MB.
 """
+
+
+def size_of(name: str) -> int:
+    """Return the approximate memory of a subscribed name, which its resource also contains."""
+    return _NAME_BYTES + 2 * len(name.encode())
+
+
+def validate_name(name: str) -> None:
+    """Raise ``Invalid`` if a resource name is too long."""
+    if len(name) > STRING_CHARS_MAX:
+        raise Invalid(
+            f"A resource name has {len(name)} characters, but the limit is {STRING_CHARS_MAX}. "
+            "Use the name of a service.",
+            field="resource_names",
+        )
 
 
 class Source(Protocol):
@@ -72,11 +90,23 @@ class Subscription(Generic[_Sent]):
     in the meantime are coalesced into the next response.
     """
 
-    __slots__ = ("_by_service", "dirty", "kind", "names", "outstanding", "owes", "sent", "wildcard")
+    __slots__ = (
+        "_by_service",
+        "dirty",
+        "kind",
+        "names",
+        "outstanding",
+        "owes",
+        "sent",
+        "size",
+        "wildcard",
+    )
 
     def __init__(self, kind: Kind) -> None:
         self.kind = kind
         self.names: dict[str, ServiceName] = {}
+        self.size = 0
+        """The approximate number of bytes that the names use."""
         self.wildcard = False
         self.sent: dict[str, _Sent] = {}
         """The resources or versions that were sent to the client, keyed by name."""
@@ -91,6 +121,8 @@ class Subscription(Generic[_Sent]):
         """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
         for name in names:
             if name not in self.names:
+                validate_name(name)
+                self.size += size_of(name)
                 service = service_of(name)
                 self.names[name] = service
                 self._by_service.setdefault(service, []).append(name)
@@ -106,6 +138,7 @@ class Subscription(Generic[_Sent]):
         for name in names:
             service = self.names.pop(name, None)
             if service is not None:
+                self.size -= size_of(name)
                 left = self._by_service[service]
                 left.remove(name)
                 if not left:
@@ -170,6 +203,11 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         self._source = source
         self._subscriptions: dict[Kind, _SubscriptionT] = {}
         self._nonce = 0
+
+    @property
+    def size(self) -> int:
+        """The approximate number of bytes that the stream's subscriptions use."""
+        return sum(subscription.size for subscription in self._subscriptions.values())
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark changed services as dirty. Return True if this stream is affected."""

@@ -6,6 +6,7 @@ All APIs use this module, so the following rules are implemented in one place:
 - Once authentication is enforced, other machines must use TLS.
 - A connection counts toward its identity's limits, or toward its network's limits until it
   authenticates.
+- The memory that a connection holds counts in the same way, even if authentication is off.
 
 In mixed mode, the tracker also records which clients would be locked out by enforcement.
 """
@@ -14,8 +15,8 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Hashable, Sequence
+from typing import Final, Protocol, cast
 from weakref import WeakValueDictionary
 
 from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
@@ -23,11 +24,12 @@ from waypost._protocol.ip import is_loopback
 from waypost._protocol.problems import NodeProblem
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
-from waypost._server.registry.auth.limits import Limits, Usage
+from waypost._server.registry.auth.limits import WATCHED, Limits, Usage
 from waypost._server.registry.auth.principals import Principal, WritingNode, principal_of
+from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
-from waypost.errors import Denied, Unauthenticated, WaypostError
+from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
 
 log = logging.getLogger("waypost.server")
 
@@ -69,6 +71,8 @@ class ClientInfo:
 
     __slots__ = (
         "_all",
+        "_held",
+        "_unread",
         "_usage",
         "address",
         "insecure_reason",
@@ -89,6 +93,9 @@ class ClientInfo:
     ) -> None:
         self._all = connection_tracker
         self._usage: Usage | None = None
+        self._held: dict[str, tuple[Usage, int]] = {}
+        """The bytes that this connection holds for each purpose, and the usage that counts them."""
+        self._unread: Usage | None = None
         self.protocol = protocol
         self.address = address
         self.is_exposed = is_exposed
@@ -190,6 +197,69 @@ class ClientInfo:
             self._usage.give_back("connections")
         self._usage = usage
 
+    @property
+    def usage(self) -> Usage | None:
+        """The counters that this client's memory counts toward, or None if it has no limits."""
+        if self.principal is not None:
+            return self.principal.usage
+        return self._usage or self._all.usage_of(None, self.address)
+
+    def hold(self, what: str, size: int) -> None:
+        """Set the number of bytes that this connection holds for ``UNFINISHED`` or ``WATCHED``.
+
+        Raises:
+            Overloaded: The identity or network would exceed its limit. The size is unchanged.
+        """
+        if size or what in self._held:
+            self.hold_more(what, size - self._held.get(what, (None, 0))[1])
+
+    def hold_more(self, what: str, size: int) -> None:
+        """Add to the size in ``hold``, or subtract from it if ``size`` is negative."""
+        usage, before = self._held.get(what) or (self.usage if size > 0 else None, 0)
+        if usage is None or not size or self not in self._all.present:
+            return
+        size = max(size, -before)
+        usage.take_bytes(what, size)
+        if before + size:
+            self._held[what] = usage, before + size
+        else:
+            del self._held[what]
+
+    def hold_watch(self, usage: Usage | None, size: int) -> None:
+        """Count a watch of ``size`` bytes, or raise ``Overloaded``.
+
+        ``usage`` belongs to the principal that opens the watch, if there is one.
+        """
+        self.hold_more(WATCHED, size)
+        try:
+            if usage is not None:
+                usage.take("watches", usage.limits.watches)
+        except Overloaded:
+            self.hold_more(WATCHED, -size)
+            raise
+
+    def release_watch(self, usage: Usage | None, size: int) -> None:
+        """Undo ``hold_watch``."""
+        self.hold_more(WATCHED, -size)
+        if usage is not None:
+            usage.give_back("watches")
+
+    def note_unread(self, size: int, response: Hashable = None) -> None:
+        """Record the size of the data that the client has not read yet, or 0 if it has caught up.
+
+        The connection is aborted if its identity has too much unread data. ``response`` is a key
+        for data that is shared with other connections.
+        """
+        transport = cast("asyncio.WriteTransport", self.transport)
+        if not size:
+            if self._unread is not None:
+                self._unread.unread.remove(transport)
+                self._unread = None
+        elif not transport.is_closing() and (usage := self._unread or self.usage) is not None:
+            self._unread = usage
+            self._all.with_unread.add(usage)
+            usage.unread.add(transport, response or self, size, self._all.node.clock())
+
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log."""
         trail = self._all.node.audit_trail
@@ -204,6 +274,10 @@ class ClientInfo:
     def leave(self) -> None:
         """Stop tracking this connection. Call this method after the connection has closed."""
         self._count_for(None)
+        self.note_unread(0)
+        while self._held:
+            what, (usage, size) = self._held.popitem()
+            usage.give_back(what, size)
         self._all.present.discard(self)
 
 
@@ -214,6 +288,8 @@ class ConnectionTracker:
         self.node = node
         self.limits = limits
         self.present: set[ClientInfo] = set()
+        self.with_unread: set[Usage] = set()
+        """The identities and networks that have had unread responses since the last tick."""
         self.ways_to_tls: dict[str, str] = {}
         """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
         self._by_identity: dict[str, Usage] = {}
@@ -234,7 +310,16 @@ class ConnectionTracker:
         is_plain = transport.get_extra_info("ssl_object") is None
         client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
         client_info.transport = transport
+        if not is_plain:  # TLS transports buffer eight times as much by default.
+            cast("asyncio.WriteTransport", transport).set_write_buffer_limits(BUFFERED_BYTES_MAX)
         return client_info
+
+    def tick(self, now_ns: int) -> None:
+        """Close the stalled connections of the clients that have too much unread data."""
+        for usage in list(self.with_unread):
+            usage.unread.close_stalled(now_ns)
+            if not usage.unread.total:
+                self.with_unread.remove(usage)
 
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
         """Return the usage counters of a principal, or of the client's network if it has no token.

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.identities import Quota
+from waypost._server.registry.auth.unread import UnreadResponses
 from waypost._server.registry.writes.admission import BYTES_WAITING_MAX, COMMANDS_WAITING_MAX
 from waypost.errors import Overloaded
 
@@ -21,6 +22,14 @@ UNFINISHED_BYTES_MAX: Final = 16 << 20
 
 The limit allows several large requests, but prevents a client from exhausting memory with slow
 uploads.
+"""
+WATCHED: Final = "bytes of watches"
+"""The names and filters of watches, subscriptions and waiting reads. ``Limits.bytes`` applies."""
+LOCKED_BYTES_PER_MINUTE: Final = 16 << 20
+"""The total size of the keys that one identity may lock per minute.
+
+The catalog remembers a key for up to a minute after its lock is lost, without counting it toward a
+quota. The limit allows about a thousand locks per second.
 """
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
 """The maximum number of pending commands per identity.
@@ -54,7 +63,9 @@ class Usage:
     def __init__(self, who: str, limits: Limits, clock: Callable[[], int]) -> None:
         self.limits = limits
         self.quota = Quota(limits.instances, limits.checks, limits.bytes)
+        self.unread = UnreadResponses()
         self._who = who
+        self._locked_minute = 0
         self._clock = clock
         self._taken: Counter[str] = Counter()
         self._waiting_commands = self._waiting_bytes = 0
@@ -69,6 +80,17 @@ class Usage:
 
     def give_back(self, what: str, count: int = 1) -> None:
         self._taken[what] -= count
+
+    def take_bytes(self, what: str, size: int) -> None:
+        """Reserve ``UNFINISHED`` or ``WATCHED`` bytes, or release them if ``size`` is negative."""
+        self.take(what, self.limits.bytes if what == WATCHED else UNFINISHED_BYTES_MAX, size)
+
+    def take_lock(self, size: int) -> None:
+        """Count a key that is being locked. Raise ``Overloaded`` if the rate is too high."""
+        what, minute = "bytes of newly locked keys per minute", self._clock() // (60 * _SECOND_NS)
+        if minute != self._locked_minute:
+            self._locked_minute, self._taken[what] = minute, 0
+        self.take(what, LOCKED_BYTES_PER_MINUTE, size)
 
     def begin_write(self, commands: int, size: int) -> None:
         """Count a write as pending until ``end_write`` is called.
@@ -103,8 +125,9 @@ class Usage:
         self._second_ns, self._writes_left = now_ns, limit
 
     def _too_many(self, what: str, limit: int, wait_s: float = 1.0, unit: str = "") -> Overloaded:
-        is_option = what in Limits.__struct_fields__
-        remedy = f"start the nodes with --limit {what}=N." if is_option else "use another node."
+        option = "bytes" if what == WATCHED else what
+        is_option = option in Limits.__struct_fields__
+        remedy = f"start the nodes with --limit {option}=N." if is_option else "use another node."
         return Overloaded(
             f"{self._who!r} has reached its limit of {limit} {what}{unit} on this node. Retry "
             "later, or " + remedy,

@@ -270,6 +270,11 @@ class KeyOperations:
         # Check write access first, or the error would refer to the key lookup below.
         require(command)
         self._require_room([command])
+        principal = PRINCIPAL.get()
+        if command.acquire and principal is not None and principal.usage is not None:
+            pair = self._node.catalog.keys.find(command.key)
+            if pair is None or not pair.holder:
+                principal.usage.take_lock(len(command.key.encode()) + PAIR_BYTES)
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
         """Raise ``Full`` if the writes would grow the store beyond its size limit."""
