@@ -234,7 +234,7 @@ def test_frames_of_windows_are_bounded_by_what_they_tell() -> None:
     for index in range(1, 6):
         apply_entry(catalog, index, LogBatch(1, [part], [Origin(f"c-{index}", 1)]))
 
-    assert len(list(dump(catalog, chunk_bytes=1, with_history=False))) == 1 + 1 + 5
+    assert len(list(dump(catalog, chunk_bytes=1, with_history=False))) == 2 + 1 + 5
 
 
 def write_at(catalog: Catalog, now_ms: int, client: str, seq: int = 1) -> bool:

@@ -24,8 +24,9 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import Server
+from waypost._server.catalog.state import Catalog
 from waypost._server.config import ServerConfig
-from waypost._server.transport.fd_limits import Files
+from waypost._server.registry.node import Node
 
 
 async def test_it_is_there_only_where_it_was_asked_for() -> None:
@@ -117,6 +118,18 @@ async def test_connections_beyond_the_limit_are_sent_away(monkeypatch: pytest.Mo
             each.close()
 
 
+async def test_one_network_cannot_take_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
+    query = frame(bytes(DNSRecord.question("web.service.waypost").pack()))
+
+    async with serving() as world, contextlib.AsyncExitStack() as stack:
+        for source in ("127.0.0.9", "127.0.0.9", "127.0.0.1"):
+            reader, writer = await asyncio.open_connection(*world.address, local_addr=(source, 0))
+            stack.callback(writer.close)
+            writer.write(query)
+            assert code(await read_reply(reader)) == "NXDOMAIN"
+
+
 async def test_a_connection_for_which_no_file_is_left_is_sent_away_and_datagrams_are_answered() -> (
     None
 ):
@@ -135,8 +148,11 @@ class SilentServer:
         self.written: list[bytes] = []
         self.does_read = True
 
-    def get_extra_info(self, name: str) -> tuple[str, int]:
-        return ("127.0.0.1", 1)
+    def get_extra_info(self, name: str) -> tuple[str, int] | None:
+        return None if name == "ssl_object" else ("127.0.0.1", 1)
+
+    def get_write_buffer_size(self) -> int:
+        return len(self.written[-1])
 
     def is_closing(self) -> bool:
         return False
@@ -155,7 +171,8 @@ class SilentServer:
 async def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_is_not_read() -> (
     None
 ):
-    client = DnsConnection(set(), lambda task, query: task.send(query), DnsMetrics(), Files())
+    tracker = Node("a", "1", Catalog()).connection_tracker
+    client = DnsConnection(set(), lambda task, query: task.send(query), DnsMetrics(), tracker)
     transport: Any = SilentServer()
     transport.client = client
     client.connection_made(transport)

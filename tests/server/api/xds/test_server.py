@@ -23,6 +23,7 @@ from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.streams import XdsStreams
 from waypost._server.app import Server, ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Unavailable
@@ -272,6 +273,24 @@ def test_one_stream_too_many_is_told_to_go_elsewhere(
     refused.end()
 
     assert cast("grpc.Call", failed.value).code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize(
+    ("names", "status"),
+    [(["x" * 5_000], "INVALID_ARGUMENT"), (["x" * 4_000, "y" * 4_000], "RESOURCE_EXHAUSTED")],
+)
+def test_resource_names_are_limited_in_bytes(
+    registry: Registry, names: list[str], status: str
+) -> None:
+    registry.server.node.connection_tracker.limits = Limits(bytes=10_000)
+    limited = Stream(registry)
+    limited.request(EDS, *names)
+
+    with pytest.raises(grpc.RpcError) as failed:
+        next(limited.call)
+    limited.end()
+
+    assert cast("grpc.Call", failed.value).code().name == status
 
 
 async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:

@@ -84,7 +84,9 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
         left = sum(map(len, self.parts))
         headers = [*self.headers, (b"content-length", b"%d" % left)]
         headers.append((b"content-type", self.content_type))
-        await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
+        start = {"type": "http.response.start", "status": self.status_code, "headers": headers}
+        # Responses from a cache share their parts, so the largest part identifies the memory.
+        await send(start | {"retained": (left, id(max(self.parts, key=len, default=b"")))})
         async for chunk in cooperatively(joined(self.parts)):
             left -= len(chunk)
             await send({"type": "http.response.body", "body": chunk, "more_body": left > 0})

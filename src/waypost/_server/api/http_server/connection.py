@@ -7,7 +7,8 @@ head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client 
 read about 20% more expensive.
 
 Responses are sent in request order. The unread part of a request is never parsed as the next
-request. A client that stops reading only delays its own responses.
+request. A client that stops reading only delays its own responses. Trailers are discarded, as RFC
+9110, section 6.5.1, allows.
 """
 
 import asyncio
@@ -15,16 +16,25 @@ import logging
 import re
 import time
 from collections import deque
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote_to_bytes
 
 import httptools
 from starlette.types import Scope
 
+from waypost._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX
 from waypost._server.api.http_server.app import BufferedResponse
-from waypost._server.api.http_server.exchange import Exchange, head_of, head_of_repeated
+from waypost._server.api.http_server.exchange import (
+    HEADER_BYTES,
+    Exchange,
+    head_of,
+    head_of_repeated,
+)
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
+from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.chunking import pause
 from waypost._server.registry.scheduler import scheduler
 from waypost.errors import Overloaded
@@ -51,6 +61,13 @@ _PARSED_AT_ONCE: Final = 4_096
 
 One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
 """
+_FREE_BYTES: Final = 4_096
+"""The size up to which a request in progress counts only toward the limit on connections.
+
+Ordinary requests and blocking queries are smaller.
+"""
+_QUEUED_BYTES: Final = 2_048
+"""The approximate memory that a small request uses while it waits for an earlier one."""
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
 
@@ -78,10 +95,11 @@ class HttpConnection(asyncio.Protocol):
         self._method = b""
         """The request's original method, if the parser does not support it."""
         self._head_bytes = 0
-        """The number of bytes received so far for the request line and headers.
-
-        The first chunk of the request is not counted.
-        """
+        """The approximate size of the unfinished head, chunk header or trailers."""
+        self._head_timer: asyncio.TimerHandle | None = None
+        self._held_bytes = 0
+        self._unread = b""
+        """The body that the client has not read. The reference keeps its ``id`` unique."""
         self._is_in_request = False
         self._chunk = b""
         """The most recently received chunk, if the chunk is short and starts a new request.
@@ -147,6 +165,7 @@ class HttpConnection(asyncio.Protocol):
             self._common["client_info"].leave()
         if self._timer is not None:
             self._timer.cancel()
+        self._stop_head_timer()
         for exchange in self._exchanges:
             exchange.leave()
         self.resume_writing()
@@ -198,6 +217,7 @@ class HttpConnection(asyncio.Protocol):
         is_full = len(self._exchanges) > 1 or (self._reading is not None and self._reading.is_full)
         if self._is_discarding or not is_full:
             self.resume_reading()
+        self._count_input()
 
     def _parse(self, data: bytes) -> None:
         if self._is_discarding:
@@ -224,13 +244,54 @@ class HttpConnection(asyncio.Protocol):
             self._parse(b"PATCH" + data[found.end(1) :])
         except httptools.HttpParserError as error:
             self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
-        if was_in_request and self._is_in_request and self._reading is None:
-            self._head_bytes += len(data)
-            if self._head_bytes > self._server.head_bytes_max:
-                self._refuse(
-                    431,
-                    f"The request headers exceed the limit of {self._server.head_bytes_max} bytes.",
-                )
+        if self._is_in_request and not self._is_discarding:
+            self._check_head(len(data))
+        if self._is_in_request or self._exchanges or self._held_bytes:
+            self._count_input()
+
+    def _check_head(self, received: int) -> None:
+        """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
+        self._head_bytes += received
+        if self._head_bytes > self._server.head_bytes_max or len(self._headers) > HEADER_FIELDS_MAX:
+            self._refuse(
+                431,
+                f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
+                f"{HEADER_FIELDS_MAX} fields. Send fewer headers.",
+            )
+        elif self._reading is None and self._head_timer is None:
+            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
+
+    def _head_timed_out(self) -> None:
+        if self._exchanges or self._unparsed or self._drained:  # The server has stopped reading.
+            self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
+        else:
+            self._refuse(408, f"The request headers were incomplete after {HEAD_TIMEOUT_S:g} s.")
+
+    def _stop_head_timer(self) -> None:
+        if self._head_timer is not None:
+            self._head_timer.cancel()
+            self._head_timer = None
+
+    def _count_input(self) -> None:
+        """Count the requests that are unfinished or waiting toward the client's limit."""
+        size = self._head_bytes + HEADER_BYTES * len(self._headers) if self._head_timer else 0
+        if self._exchanges:
+            first = self._exchanges[0]
+            size += max(first.held_bytes - _FREE_BYTES, 0)
+            if first.task is not None or self._drained is not None:
+                if len(self._exchanges) > 1:
+                    size += _QUEUED_BYTES * len(self._exchanges) + self._exchanges[1].held_bytes
+                if len(self._exchanges) > 1 or first.is_full:
+                    size += _PARSED_AT_ONCE * len(self._unparsed)
+        if size == self._held_bytes or self._is_discarding or self._common["operator"] is not None:
+            return
+        try:
+            self._common["client_info"].hold(UNFINISHED, size)
+            self._held_bytes = size
+        except Overloaded as error:
+            # A write that has arrived completely is already running, and needs its response.
+            if len(self._exchanges) != 1 or self._head_timer or self._exchanges[0].can_be_refused:
+                self._refuse(429, error.message)
 
     def _respond_to_repeated(self, data: bytes) -> bool:
         """Handle a request without parsing it if it is byte-identical to an earlier request.
@@ -262,9 +323,13 @@ class HttpConnection(asyncio.Protocol):
         self._url += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers.append((name.lower(), value.rstrip(b" \t")))
+        if self._reading is None:  # The parser also reports trailers through this callback.
+            self._headers.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
+        self._head_bytes = 0
+        if self._head_timer is not None:
+            self._stop_head_timer()
         if self._parser.should_upgrade():
             self._replays = True
             return
@@ -276,12 +341,15 @@ class HttpConnection(asyncio.Protocol):
 
     def on_body(self, body: bytes) -> None:
         if self._reading is not None:
+            self._head_bytes = 0
             self._reading.feed(body)
 
     def on_message_complete(self) -> None:
         if self._reading is not None:
             self._reading.complete()
         self._reading, self._is_in_request = None, False
+        if not self._replays:  # An idle connection must not keep the head of its last request.
+            self._url, self._headers = b"", []
         self._process_pending()
 
     def _replay(self, rest: bytes) -> None:
@@ -346,6 +414,7 @@ class HttpConnection(asyncio.Protocol):
                 self._process_after(response)
         if len(self._exchanges) > 1:
             self.pause_reading()
+            self._count_input()
 
     def _process_after(self, future: "asyncio.Future[None]") -> None:
         """Suspend the first pending request until ``future`` is done."""
@@ -375,17 +444,33 @@ class HttpConnection(asyncio.Protocol):
     # Responses
 
     def write(self, parts: list[bytes]) -> None:
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.writelines(parts)
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return
+        if self._scheme == "https":
+            write_to_tls(transport, b"".join(parts))
+        else:
+            transport.writelines(parts)
+        if self._drained is not None:
+            # Without TLS, the transport refers to the body, which other connections may share.
+            self._unread = max(parts, key=len, default=b"") if self._scheme == "http" else b""
+            shared = id(self._unread) if self._unread else None
+            self._common["client_info"].note_unread(transport.get_write_buffer_size(), shared)
 
-    async def drained(self) -> None:
-        """Wait until the write buffer has been flushed to the socket."""
+    async def drained(self, size: int = 0, response: Hashable = None) -> None:
+        """Wait until the write buffer has been flushed to the socket.
+
+        ``size`` is the size of the response that stays in memory meanwhile, and ``response`` is
+        equal for the connections that share it.
+        """
         if self._transport is None or self._transport.is_closing():
             return
         # Use a high-water mark of 1 instead of 0. With a mark of 0, a TLS transport never resumes
         # writing.
         self._transport.set_write_buffer_limits(1, 0)
         if self._drained is not None:
+            if size:
+                self._common["client_info"].note_unread(size, response)
             await self._drained
 
     def pause_writing(self) -> None:
@@ -397,7 +482,8 @@ class HttpConnection(asyncio.Protocol):
         """Resume handling requests now that the write buffer has drained."""
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
-        self._drained = None
+        self._drained, self._unread = None, b""
+        self._common["client_info"].note_unread(0)
         self._process_pending()
         if len(self._exchanges) < 2:
             self.resume_reading()
@@ -417,6 +503,9 @@ class HttpConnection(asyncio.Protocol):
     def completed(self, exchange: Exchange) -> None:
         """Finish the current request, then start the next request or close the connection."""
         self._exchanges.popleft()
+        if self._held_bytes:
+            self._held_bytes = 0
+            self._common["client_info"].hold(UNFINISHED, 0)
         if not exchange.keeps or self._server.is_closing or exchange is self._reading:
             self._end()
             return
@@ -430,9 +519,11 @@ class HttpConnection(asyncio.Protocol):
     def _refuse(self, status: int, why: str) -> None:
         """Send a plain-text error response and close the connection.
 
-        If an earlier request is still pending, close the connection without sending the error.
+        The error is omitted if the client could mistake it for the outcome of an earlier write, or
+        if a response has already begun.
         """
-        if not self._exchanges:
+        is_about_first = len(self._exchanges) == 1 and (status == 429 or self._reading is not None)
+        if not self._exchanges or (is_about_first and self._exchanges[0].can_be_refused):
             body = why.encode("ascii", "replace")
             headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
             self.write([head_of(status, [*headers, (b"connection", b"close")]), body])
@@ -447,6 +538,8 @@ class HttpConnection(asyncio.Protocol):
         assert self._transport is not None
         is_whole = not self._is_in_request
         self._is_discarding = True
+        self._url, self._headers = b"", []
+        self._stop_head_timer()
         for exchange in self._exchanges:
             exchange.leave()
         if is_whole or self._transport.is_closing():

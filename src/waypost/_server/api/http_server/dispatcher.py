@@ -16,7 +16,6 @@ from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token, token_of
 from waypost._server.registry.auth.connections import ClientInfo
-from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
@@ -141,32 +140,14 @@ class ApiDispatcher:
     async def _handle_as_principal(
         self, principal: Principal, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        """Handle a request and enforce the principal's usage limits.
-
-        If the response is 403, record the denial in the access log.
-        """
-        usage, taken = principal.usage, 0
-
-        async def receive_counted() -> Message:
-            nonlocal taken
-            message = await receive()
-            if usage is not None:
-                usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, len(message.get("body", b"")))
-                taken += len(message.get("body", b""))
-            return message
+        """Handle a request, and record it in the access log if the response is 403."""
 
         async def send_noted(message: Message) -> None:
             if message.get("status") == 403:
                 scope["client_info"].note("denied", f"{scope['method']} {scope['path']}")
             await send(message)
 
-        try:
-            await self._filtered_for(principal, self._api_for(scope))(
-                scope, receive_counted, send_noted
-            )
-        finally:
-            if usage is not None:
-                usage.give_back(UNFINISHED, taken)
+        await self._filtered_for(principal, self._api_for(scope))(scope, receive, send_noted)
 
     def _health_response(self, path: str) -> PlainTextResponse:
         """Return a one-word response for a liveness or readiness probe.

@@ -7,9 +7,10 @@ because some scripts match them case-sensitively.
 import asyncio
 import functools
 import time
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from email.utils import formatdate
 from http import HTTPStatus
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from starlette.types import Message, Scope
@@ -24,6 +25,10 @@ BODY_BYTES_HELD: Final = 65_536
 
 Most bodies are smaller than this limit, so the application receives them in a single message.
 """
+HEADER_BYTES: Final = 96
+"""The approximate memory that a parsed header uses in addition to its text."""
+_QUERY_FACTOR: Final = 8
+"""The approximate memory that a parsed query or a compiled filter uses per byte of its text."""
 _BODY_HEADERS: Final = (b"content-length", b"transfer-encoding")
 _NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
 _STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
@@ -40,6 +45,8 @@ class Exchange:
         "_has_delivered_body",
         "_is_chunked",
         "_is_gone",
+        "_is_responding",
+        "_retained",
         "_start",
         "_waiter",
         "_wants_100",
@@ -66,7 +73,9 @@ class Exchange:
         self._waiter: asyncio.Future[None] | None = None
         self._wants_100 = (b"expect", b"100-continue") in scope["headers"]
         self._start: Message | None = None
-        self._is_chunked = False
+        self._is_chunked = self._is_responding = False
+        self._retained: tuple[int, Hashable] = 0, None
+        """The size and the identity of a response that stays in memory until it has been sent."""
 
     # Request
 
@@ -74,6 +83,20 @@ class Exchange:
     def is_full(self) -> bool:
         """True if the application must receive the buffered body before more is read."""
         return len(self._body) > BODY_BYTES_HELD
+
+    @property
+    def can_be_refused(self) -> bool:
+        """True if the request has changed nothing and has no response yet."""
+        has_begun = self._has_all or not self.has_body
+        return not self._is_responding and (self.scope["method"] == "GET" or not has_begun)
+
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory that the request uses until it has a response."""
+        scope = self.scope
+        headers = sum(map(len, chain.from_iterable(scope["headers"])))
+        url = 2 * len(scope["raw_path"]) + _QUERY_FACTOR * len(scope["query_string"])
+        return url + headers + HEADER_BYTES * len(scope["headers"]) + self._body_size
 
     def feed(self, body: bytes) -> None:
         self._body += body
@@ -135,7 +158,8 @@ class Exchange:
         if self._is_gone or self.is_over:
             return
         if message["type"] == "http.response.start":
-            self._start = message
+            self._start, self._is_responding = message, True
+            self._retained = message.get("retained", self._retained)
             return
         body, is_last = message.get("body", b""), not message.get("more_body", False)
         parts: list[bytes] = []
@@ -153,7 +177,7 @@ class Exchange:
             self._wake()
             self._connection.completed(self)
         else:
-            await self._connection.drained()
+            await self._connection.drained(*self._retained)
 
     def _head(self, status: int, headers: Iterable[Header], length: int | None) -> bytes:
         """Encode the response head. ``length`` is the body size, or None if it is not yet known."""

@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, urlsplit
 from starlette.requests import Request
 from starlette.types import Scope
 
-from waypost._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, URL_BYTES_MAX
+from waypost._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, HEADER_FIELDS_MAX, URL_BYTES_MAX
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.health_checks import PROBE_HEADER
 from waypost._server.api.http_server.disconnects import ClientGone
@@ -60,6 +60,12 @@ def check_head(scope: Scope) -> None:
         )
     if "\ufffd" in scope["path"]:
         raise Invalid("The URL path is not valid UTF-8 after percent-decoding.", field="url")
+    if len(scope["headers"]) > HEADER_FIELDS_MAX:
+        raise HeadTooLarge(
+            f"The request has {len(scope['headers'])} headers, but the limit is "
+            f"{HEADER_FIELDS_MAX}.",
+            field="headers",
+        )
     size = sum(map(len, chain.from_iterable(scope["headers"])))
     if size > HEAD_BYTES_MAX:
         raise HeadTooLarge(

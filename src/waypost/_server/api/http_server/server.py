@@ -23,7 +23,7 @@ CONNECTIONS_MAX: Final = 16_384
 This limit bounds memory use on systems where the open-file limit is very high.
 """
 IDLE_MS: Final = 620_000
-"""How long a connection may stay idle between requests or take to send its request headers.
+"""How long a connection may stay idle between requests.
 
 If the server closes a connection just as the client sends a request, the request fails, and clients
 do not retry a PUT. To let the client close first, this timeout is longer than the idle timeouts of
@@ -75,7 +75,8 @@ class HttpServer:
         self.repeated = RepeatedRequests()
         self.is_closing = False
         self.idle_s = IDLE_MS / 1000
-        self.head_bytes_max = 2 * (URL_BYTES_MAX + HEAD_BYTES_MAX)
+        self.head_bytes_max = 3 * (URL_BYTES_MAX + HEAD_BYTES_MAX) // 2
+        """The size at which an unfinished head is cut off. It includes separators and slack."""
         self._host = host
         self._port = port
         self._server: asyncio.Server | None = None

@@ -31,7 +31,7 @@ class NativeWatch:
     It receives updates from a ``ReadView`` and sends them to the client as frames.
     """
 
-    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "reads", "watcher")
+    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "reads", "size", "watcher")
 
     def __init__(self, connection: "NativeConnection", watch_id: int, reads: ReadView) -> None:
         self._connection = connection
@@ -40,6 +40,8 @@ class NativeWatch:
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
         """The snapshot that is being sent, as (revision, remaining row count, row iterator)."""
         self.watcher: Watcher
+        self.size = 0
+        """The number of bytes that the watch counts toward its client's limit."""
         self.consumer: Consumer | None = None
         self.grants: Grants | None = None
         """The client's grants at the time when the watch started.
@@ -153,7 +155,7 @@ class NativeWatches:
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
         native = NativeWatch(self._connection, watch_id, reads.across_sites())
-        self._open[watch_id] = native
+        self._open[watch_id], native.size = native, size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants
         options = WatchOptions(
@@ -199,8 +201,7 @@ class NativeWatches:
             if native.consumer is not None:
                 self._node.observers.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
-            size = len(native.watcher.service.encode())
-            self._connection.client_info.release_watch(self._usage, size)
+            self._connection.client_info.release_watch(self._usage, native.size)
 
     def seen(self, watch_id: int, revision: int) -> None:
         """Record that the client has applied the watch's updates up to ``revision``."""

@@ -126,6 +126,8 @@ class ClientInfo:
             principal.protocol, principal.address = self.protocol, principal.address or self.address
             principal.usage = self._all.usage_of(principal, self.address)
             self._count_for(principal.usage)
+            if self._held:
+                self._move_held(principal.usage)
         before, self.principal = self.principal, principal
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
@@ -196,6 +198,18 @@ class ClientInfo:
         if self._usage is not None:
             self._usage.give_back("connections")
         self._usage = usage
+
+    def _move_held(self, usage: Usage | None) -> None:
+        """Count the held bytes toward another usage, because the client has authenticated."""
+        for what, (before, size) in list(self._held.items()):
+            if usage is None:
+                del self._held[what]
+            elif usage is before:
+                continue
+            else:
+                usage.take_bytes(what, size)
+                self._held[what] = usage, size
+            before.give_back(what, size)
 
     @property
     def usage(self) -> Usage | None:
