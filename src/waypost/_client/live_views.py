@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
+from waypost._client.last_resort import LastResort
 from waypost._client.service_cache import CachedService, ServiceCache
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View, diff
@@ -82,6 +83,9 @@ class LiveView:
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
         self.service = service
         self.view = View()
+        self.last_resort = LastResort(
+            service, self.view, lambda: views.connection, lambda: self._notify([])
+        )
         self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
         self.refreshes: list[Callable[[], None]] = []
         """Callbacks that run after the view changes, at most once per loop iteration."""
@@ -278,6 +282,8 @@ class LiveView:
     def _notify(self, changes: list[Change]) -> None:
         if changes:
             self._saved_at = 0.0
+            if self.refreshes:
+                self.last_resort.note(changes)
         if self._due is None:
             # Schedule the refresh before waking the watchers, so that application code never
             # receives a change that its ``Service`` objects do not reflect yet.
@@ -312,11 +318,12 @@ class LiveView:
         began = loop.time()
         for refresh in self.refreshes:
             refresh()
+        self.last_resort.stop_if_unneeded()
         took_s = loop.time() - began
         self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
         self._save(began + took_s)
         connection = self._views.connection
-        if not self.watch_id or connection is None:
+        if not self.watch_id or connection is None or self.last_resort.is_checking:
             return
         if self.refreshes or self.watches:
             connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self.view.revision))
@@ -326,6 +333,7 @@ class LiveView:
     def end(self) -> None:
         """Stop the watch for good, and cache the instances for use during a later outage."""
         self._is_forgotten = True
+        self.last_resort.stop()
         # Don't let the names of services that are gone push useful entries out of the cache.
         is_useful = self.view.records or self._views.cache.remembers(self.service)
         if is_useful and self.service and self.view.source == "follower":
@@ -433,6 +441,7 @@ class LiveViews:
             live_view.settle(at_any_cost=True)
         self.disconnected()
         for live_view in self._by_service.values():
+            live_view.last_resort.stop()
             for watch in list(live_view.watches):
                 watch.close()
         self._by_service.clear()

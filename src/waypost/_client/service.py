@@ -18,6 +18,7 @@ from weakref import WeakSet
 
 import msgspec
 
+from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._protocol.queries import select
@@ -78,7 +79,7 @@ class Service:
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The instances that can currently be picked."""
+        """The instances that can currently be picked, including last-resort instances."""
         return tuple(endpoint.instance for endpoint in self._pool.endpoints)
 
     def pick(self) -> Instance:
@@ -227,6 +228,9 @@ class LiveService:
                 self.pool.abandon(endpoint, elapsed_ns)
             else:
                 self.pool.finish(endpoint, elapsed_ns, ok)
+        if not ok and endpoint.is_out and endpoint.record.why == WHY_LAST_RESORT:
+            with suppress(Unavailable):  # The client may be closed.
+                self._client_loop.soon(partial(self.live_view.last_resort.rest, endpoint.id))
         return elapsed_ns
 
     def release(self, started: "StartedCall") -> None:
@@ -245,6 +249,7 @@ class LiveService:
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)
             self.live_view.refreshes.remove(self.refresh)
+            self.live_view.last_resort.records_for(self, self._query, is_needed=False)
         return self.is_released
 
     def _weigh(self, weights: dict[str, float]) -> None:
@@ -259,9 +264,10 @@ class LiveService:
         """Update the records and the pool from the view."""
         registered = self.live_view.view.records.values()
         records = tuple(select(registered, self._query))
+        expired = self.live_view.last_resort.records_for(self, self._query, is_needed=not records)
         with self._lock:
             self.records = records
-            self.pool.replace(records, excluded=len(registered) - len(records))
+            self.pool.replace(records or expired, excluded=len(registered) - len(records))
             self.is_ready = self.live_view.view.source is not None
 
 

@@ -73,6 +73,11 @@ CHOICE: Final = 24
 
 The client sends this frame in response to a ``WHICH`` frame, and uses the watch id as the frame id.
 """
+EXPIRED: Final = 25
+"""The frame kind that requests the expired instances that may be called as a last resort.
+
+The body is a service name, and the response is ``Resolved``.
+"""
 
 # Frames sent by either side
 PING: Final = 16
@@ -122,6 +127,11 @@ WATCHES_PER_CONNECTION_MAX: Final = 10_000
 """The maximum number of watches per connection.
 
 The limit prevents a single client from exhausting the node's memory.
+"""
+EXPIRED_MS: Final = 600_000
+"""How long an instance may be called as a last resort after its lease has expired.
+
+The time lets an operator repair the network, but limits how long a reused address goes unnoticed.
 """
 PING_MS: Final = 1_000
 """The keep-alive interval. A client sends a ping if it has sent nothing else for this long."""

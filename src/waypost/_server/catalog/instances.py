@@ -289,9 +289,12 @@ def _find(
     """Look up the instance that a command targets, and check the incarnation if one is given."""
     name, instance_id, incarnation = command.service, command.id, command.incarnation
     service = catalog.services.by_name.get(name)
+    record = None if service is None else service.get(instance_id)
+    is_leaving = isinstance(command, Deregister) or command.health not in ("passing", "warning")
+    if record is None and is_leaving:
+        catalog.applied.withdrawn.append((name, instance_id))
     if service is None:
         return unknown_service(name)
-    record = service.get(instance_id)
     if record is None:
         return Refused(
             UnknownInstance.code,

@@ -23,6 +23,7 @@ from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost.errors import Invalid
 from waypost.model import Attachment, Record, ServiceName, SessionId
@@ -112,7 +113,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         if not service.orphans:
             granted = catalog.services.take_evictions(service, len(records), catalog.now_ms)
         for record in records[:granted]:
-            remove(catalog, service, record, reason)
+            _evict(catalog, service, record, reason)
         for record in records[granted:]:
             has_own_reason = record.why not in _WHY_SUSPECT
             _set_suspect(catalog, record, True, record.why if has_own_reason else reason, "")
@@ -129,9 +130,17 @@ def sweep(catalog: Catalog, _: Sweep) -> Outcome:
         service = services.orphaned[name]
         granted = services.take_evictions(service, len(service.orphans), catalog.now_ms)
         for instance_id in list(islice(service.orphans, granted)):
-            remove(catalog, service, service[instance_id], WHY_SWEPT)
+            _evict(catalog, service, service[instance_id], WHY_SWEPT)
         evicted += granted
     return evicted
+
+
+def _evict(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
+    share = catalog.owners.owned.get(key_of(record))
+    # The operator has no entry in the identity table, and cannot be revoked.
+    owner = share.owner if share and share.owner in catalog.identities.by_name else ""
+    catalog.applied.evicted.append((record, owner))
+    remove(catalog, service, record, why)
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:

@@ -23,7 +23,16 @@ from waypost._server.catalog.tables.ownership import OwnerTable
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable, key_of
 from waypost._server.catalog.tables.sessions import Session, SessionTable, held_by
 from waypost._server.catalog.tables.trust import Trust
-from waypost.model import Change, Health, InstanceId, Record, Revision, ServiceName, SessionId
+from waypost.model import (
+    Change,
+    Health,
+    InstanceId,
+    InstanceKey,
+    Record,
+    Revision,
+    ServiceName,
+    SessionId,
+)
 
 
 class Touched(msgspec.Struct):
@@ -56,6 +65,10 @@ class Applied(msgspec.Struct):
     """The ids of the client sessions that this entry opened, reattached or ended."""
     silences: list[ReportSilence] = []
     """The reports about silent providers, except those that were out of date."""
+    evicted: list[tuple[Record, str]] = []
+    """The instances that were removed because their leases expired, each with its owner's name."""
+    withdrawn: list[InstanceKey] = []
+    """The instances that a command took out of service, although they were no longer registered."""
     superseded: list[tuple[Record, int]] = []
     """The instances that a different session took over.
 

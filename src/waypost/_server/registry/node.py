@@ -32,6 +32,7 @@ from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.problems import Problems
+from waypost._server.registry.sessions.expired_instances import ExpiredInstances
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
@@ -97,6 +98,7 @@ class Node:
         self.problems.add(self.cluster_version.problems)
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
+        self.expired_instances = ExpiredInstances(lambda: self.catalog)
         self.eviction_pause = self._liveness.pause
         self.problems.add(self.eviction_pause.problems)
         self.files = Files()
@@ -220,6 +222,7 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied, self.catalog)
         self._liveness.applied(applied)
+        self.expired_instances.applied(applied)
         if applied.attributed and self.audit_trail is not None:
             self.audit_trail.applied(index, applied)
         if applied.has_new_access:
@@ -261,6 +264,7 @@ class Node:
         """Switch to a catalog from a peer's snapshot, and bring all watchers up to date."""
         before, self.catalog = self.catalog, catalog
         self.replica.catalog = catalog
+        self.expired_instances.clear()
         self.observers.restored(before, catalog)
         self._notify_access_change()
         self._liveness.reconcile(self.clock())
@@ -393,6 +397,8 @@ class Node:
         self._liveness.tick(now)
         self.awaited.extend(self.writes.tick(now) / 1e9)
         self.connection_tracker.tick(now)
+        if self.expired_instances:
+            self.expired_instances.forget_old(self.writes.cluster_ms(now))
         self.cluster_version.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()

@@ -393,6 +393,8 @@ class ConnectedClient(GrpcConnection):
         registrations = self._server.registrations
         record = await registrations.find_latest(name, host)
         stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
+        if record is None:
+            await registrations.withdraw(name, host)
         if record is None or is_ephemeral(record) != host.ephemeral:
             return
         owned = self._node.owned(record.session)

@@ -152,12 +152,21 @@ class Registrations:
         ``ephemeral`` flag.
         """
         record = await self.find_latest(name, host)
-        if record is not None and is_ephemeral(record) == host.ephemeral:
+        if record is None:
+            await self.withdraw(name, host)
+        elif is_ephemeral(record) == host.ephemeral:
             await self.remove(record)
 
     async def remove(self, record: Record) -> None:
         with contextlib.suppress(UnknownInstance, UnknownService):
             await self._registry.deregister(*key_of(record))
+
+    async def withdraw(self, name: NacosName, host: Host) -> None:
+        """Stop consumers from calling an instance as a last resort after its lease has expired."""
+        for key in ((service, id_of(name, host)) for service in name.services):
+            if key in self._node.expired_instances:
+                with contextlib.suppress(UnknownInstance, UnknownService):
+                    await self._registry.deregister(*key)
 
     async def remove_unless_alive(self, record: Record) -> None:
         """Deregister an instance whose session may belong to a connection on another node.

@@ -115,7 +115,14 @@ _ADMIN_ACTIONS: Final = {
     wire.SIGHTINGS: "read the access log",
 }
 """A description of each admin-only request, for use in "permission denied" messages."""
-_PER_SERVICE_REQUESTS: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
+_PER_SERVICE_REQUESTS: Final = (
+    wire.WATCH,
+    wire.EXPIRED,
+    wire.CHECKS,
+    wire.DRAIN,
+    wire.VERIFY,
+    wire.LOAD,
+)
 """The request kinds whose permission check depends on the service name.
 
 The name is in the request body, so these requests are checked after the body has been decoded.
@@ -398,6 +405,8 @@ class RequestHandler:
                 self._watches.begin(
                     frame_id, _bounded(wire.decode_watch(body)), self._principal, self._reads
                 )
+            case wire.EXPIRED:
+                self._expired(frame_id, validate_service(wire.decode_text(body)))
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -721,6 +730,15 @@ class RequestHandler:
             wire.DRAINED,
             lambda: registry.drain(service, drain.id, drain.deadline_ms, drain.incarnation),
         )
+
+    def _expired(self, frame_id: int, service: str) -> None:
+        async def respond() -> wire.Resolved:
+            revision, records = await self._node.expired_instances.of(service)
+            return wire.Resolved(revision, self._node.age_ms, "follower", bool(records), records)
+
+        self._require(wire.EXPIRED, "resolve", service)
+        self._node.admit("list")
+        self._respond_later(frame_id, wire.RESOLVED, respond)
 
     def _verify(self, frame_id: int, verify: wire.Verify) -> None:
         registry, client_address = self._registry, self._client_address

@@ -1,0 +1,169 @@
+"""Remember the instances whose leases have expired, which consumers may call as a last resort.
+
+An instance is forgotten after ``wire.EXPIRED_MS``, and as soon as calling it could be wrong:
+
+- It was drained or deregistered after its lease expired, or the identity that owned it was revoked.
+- Its id was registered again.
+- Another provider, of any service, has registered its address.
+
+The last two conditions are checked against the history when a consumer sends a request, so
+registrations cost nothing extra. The table is not part of snapshots. A node that does not know an
+instance simply does not list it.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.wire import EXPIRED_MS
+from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.catalog.tables.services import key_of
+from waypost._server.registry.chunking import cooperatively
+from waypost.model import InstanceId, InstanceKey, Record, Revision, ServiceName, resolvable
+
+PER_SERVICE_MAX: Final = 256
+"""The maximum number of expired instances per service. Consumers test a connection to each one."""
+BYTES_MAX: Final = 16 << 20
+"""The size limit of the table, which is enough for about 20,000 typical instances."""
+_OVERHEAD_BYTES: Final = 600
+"""The estimated memory that an instance uses in addition to its encoded record."""
+
+
+class _Expired(msgspec.Struct):
+    row: Row
+    address: tuple[str, int]
+    session: str
+    owner: str
+    revision: Revision
+    expired_ms: int
+    checked_ms: int
+    """The cluster time from which the history has not been searched for this instance yet."""
+
+
+class ExpiredInstances:
+    """The recently expired instances that may still be running at their addresses."""
+
+    def __init__(self, catalog: Callable[[], Catalog]) -> None:
+        self._catalog = catalog
+        self._oldest_first: OrderedDict[InstanceKey, _Expired] = OrderedDict()
+        self._by_service: dict[ServiceName, dict[InstanceId, _Expired]] = {}
+        self._bytes = 0
+        self._checked: Revision = 0
+        """The revision up to which the history has been searched."""
+        self._checking = asyncio.Lock()
+
+    def __contains__(self, key: InstanceKey) -> bool:
+        return key in self._oldest_first
+
+    def __len__(self) -> int:
+        return len(self._oldest_first)
+
+    def applied(self, applied: Applied) -> None:
+        """Add the instances that a log entry evicted, and forget those that it withdrew."""
+        for record, owner in applied.evicted:
+            self._forget(key_of(record))
+            if resolvable([record]):
+                self._add(record, owner)
+        for key in applied.withdrawn:
+            self._forget(key)
+        if applied.has_new_access:
+            identities = self._catalog().identities.by_name
+            for key, expired in list(self._oldest_first.items()):
+                if expired.owner and expired.owner not in identities:
+                    self._forget(key)
+
+    def forget_old(self, now_ms: int) -> None:
+        """Forget the instances whose time is up at a given cluster time."""
+        while self._oldest_first:
+            key, oldest = next(iter(self._oldest_first.items()))
+            if now_ms < oldest.expired_ms + EXPIRED_MS:
+                return
+            self._forget(key)
+
+    def clear(self) -> None:
+        """Forget all instances, because a snapshot has replaced entries that may concern them."""
+        for key in list(self._oldest_first):
+            self._forget(key)
+
+    async def of(self, service: ServiceName) -> tuple[Revision, list[Record]]:
+        """Return a recent revision, and the expired instances of a service at that revision."""
+        if service not in self._by_service:
+            return self._catalog().revision, []
+        async with self._checking:
+            revision = self._catalog().revision
+            if self._checked < self._catalog().history.revision:
+                await self._search_history()
+                self._checked = revision
+        listed = self._by_service.get(service, {}).values()
+        return revision, [unpack(each.row) for each in listed if each.revision <= revision]
+
+    async def _search_history(self) -> None:
+        """Forget the instances whose id or address was registered since they were last healthy."""
+        catalog = self._catalog()
+        history, now_ms, table = catalog.history, catalog.now_ms, self._oldest_first.copy()
+        if not table:
+            return
+        floor_ms = history.floor_ms if history.floor else -1
+        since_ms = max(floor_ms + 1, min(each.checked_ms for each in table.values()))
+        changes = history.at_or_after(since_ms) or ()
+        lost: set[InstanceKey] = set()
+        gone: set[InstanceKey] = set()
+        at_address: dict[tuple[str, int], list[InstanceKey]] = {}
+        async for key, expired in cooperatively(table.items()):
+            at_address.setdefault(expired.address, []).append(key)
+            if floor_ms >= max(expired.checked_ms, expired.expired_ms):
+                lost.add(key)  # The history no longer shows what happened to the instance.
+        async for change in cooperatively(changes):
+            record, changed = change.record, key_of(change.record)
+            if changed in table and change.revision > table[changed].revision:
+                gone.add(changed)
+            elif change.kind == "up":
+                gone.discard(changed)  # Earlier users of the address do not matter.
+            if change.kind == "down" or record.suspect:
+                continue
+            for key in at_address.get((record.instance.host, record.instance.port), ()):
+                expired = table[key]
+                # One process may provide several services at the same address.
+                is_sibling = (
+                    bool(record.session)
+                    and record.session == expired.session
+                    and change.revision <= expired.revision
+                )
+                if key != changed and not is_sibling and change.at_ms >= expired.checked_ms:
+                    gone.add(key)
+        for key in gone | lost:
+            if self._oldest_first.get(key) is table[key]:
+                self._forget(key)
+        for expired in table.values():
+            expired.checked_ms = now_ms
+
+    def _add(self, record: Record, owner: str) -> None:
+        catalog, instance = self._catalog(), record.instance
+        expired = _Expired(
+            row=pack(record),
+            address=(instance.host, instance.port),
+            session=record.session,
+            owner=owner,
+            revision=catalog.revision,
+            expired_ms=catalog.now_ms,
+            checked_ms=record.since_ms,
+        )
+        of_service = self._by_service.setdefault(instance.service, {})
+        of_service[instance.id] = self._oldest_first[key_of(record)] = expired
+        self._bytes += _OVERHEAD_BYTES + len(expired.row)
+        if len(of_service) > PER_SERVICE_MAX:
+            self._forget((instance.service, next(iter(of_service))))
+        while self._bytes > BYTES_MAX:
+            self._forget(next(iter(self._oldest_first)))
+
+    def _forget(self, key: InstanceKey) -> None:
+        expired = self._oldest_first.pop(key, None)
+        if expired is not None:
+            self._bytes -= _OVERHEAD_BYTES + len(expired.row)
+            del self._by_service[key[0]][key[1]]
+            if not self._by_service[key[0]]:
+                del self._by_service[key[0]]

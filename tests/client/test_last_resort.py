@@ -1,0 +1,172 @@
+"""A consumer keeps calling expired instances that still respond, and only those."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+from tests.server.api.rest.world import until
+
+import waypost
+from waypost import testing
+from waypost._client import last_resort
+from waypost._client.registry import core_of
+from waypost._protocol import wire
+from waypost.errors import NoInstance, UnknownService
+from waypost.testing._registry import AsyncTemporaryRegistry
+
+
+@dataclass
+class World:
+    registry: AsyncTemporaryRegistry
+    operator: waypost.Registry
+    consumer: waypost.Registry
+    orders: waypost.Service
+    listener: socket.socket
+
+    @property
+    def port(self) -> int:
+        return int(self.listener.getsockname()[1])
+
+    async def expire(self) -> None:
+        await self.registry.silence("o-1")
+        await self.registry.clock.advance(11)
+        assert await self.registry.instances("orders", "any") == []
+
+    def lose_watch(self) -> None:
+        """Make the consumer miss all changes, as if it were disconnected."""
+        core_of(self.consumer).views.by_id.clear()
+
+    async def reload(self) -> None:
+        """Restart the consumer's watch with a snapshot."""
+        live_view = core_of(self.consumer).views.follow("orders")
+        live_view.watch_id = live_view.view.revision = 0
+        live_view.begin()
+        await until(lambda: not self.orders.records and not live_view.last_resort.is_checking)
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0), backlog=1_000) as listener:
+        yield listener
+
+
+@pytest.fixture
+async def world(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(last_resort, "POLL_S", 0.02)
+    monkeypatch.setattr(last_resort, "PROBE_S", 0.02)
+    monkeypatch.setattr("waypost.testing._controller.RESPONSE_TIMEOUT_S", 0.2)
+    async with (
+        testing.registry() as registry,
+        waypost.connect(registry.address, cache_dir=None) as provider,
+        waypost.connect(registry.address, cache_dir=None) as operator,
+        waypost.connect(registry.address, cache_dir=None) as consumer,
+    ):
+        world = World(registry, operator, consumer, consumer.service("orders"), listener)
+        await provider.register("orders", host="127.0.0.1", port=world.port, id="o-1")
+        await provider.register("admin", host="127.0.0.1", port=world.port, id="a-1")
+        await until(lambda: bool(world.orders.records))
+        yield world
+
+
+async def test_no_pick_fails_when_the_last_instance_expires(world: World) -> None:
+    expiring = asyncio.create_task(world.expire())
+    while not expiring.done():
+        assert world.orders.pick().id == "o-1"
+        await asyncio.sleep(0)
+    await expiring
+
+    await world.registry.clock.advance(wire.EXPIRED_MS / 1000 - 20)
+    assert (world.orders.records, world.orders.pick().id) == ((), "o-1")
+
+    await world.registry.clock.advance(20)
+    await until(lambda: not world.orders.instances)
+
+
+async def test_expired_instance_is_used_only_while_none_is_registered(world: World) -> None:
+    await world.operator.register("orders", host="127.0.0.1", port=1, id="o-2")
+    await world.registry.silence("o-1")
+    await world.registry.clock.advance(11)
+    assert [each.id for each in world.orders.instances] == ["o-2"]
+
+    await world.operator.deregister("orders", "o-2")
+    await until(lambda: [each.id for each in world.orders.instances] == ["o-1"])
+
+
+async def test_expired_instance_is_dropped_when_it_stops_listening(world: World) -> None:
+    await world.expire()
+
+    world.listener.close()
+
+    await until(lambda: not world.orders.instances)
+
+
+async def test_expired_instance_is_skipped_after_its_calls_fail(world: World) -> None:
+    await world.expire()
+
+    for _ in range(2):
+        with suppress(TimeoutError):
+            async with world.orders.call():
+                raise TimeoutError
+        await asyncio.sleep(0.01)  # Failures that overlap count as one.
+
+    await until(lambda: not world.orders.instances)
+
+
+async def withdraw(world: World, how: str) -> None:
+    with suppress(UnknownService):
+        if how == "drain":
+            await world.operator.drain("orders", "o-1", deadline=0.01)
+        elif how == "deregister":
+            await world.operator.deregister("orders", "o-1")
+        else:
+            await world.operator.register("stock", host="127.0.0.1", port=world.port, id="s-1")
+            await world.operator.deregister("stock", "s-1")
+
+
+@pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])
+async def test_instance_that_is_withdrawn_after_it_expired_is_dropped(
+    world: World, how: str
+) -> None:
+    await world.expire()
+    assert world.orders.pick().id == "o-1"
+
+    await withdraw(world, how)
+
+    await until(lambda: not world.orders.instances)
+
+
+@pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])
+async def test_instance_that_was_withdrawn_during_a_disconnect_is_not_used(
+    world: World, how: str
+) -> None:
+    world.lose_watch()
+    await world.registry.silence("o-1")
+    await withdraw(world, how)
+    await world.registry.clock.advance(11)
+
+    await world.reload()
+
+    await until(lambda: not world.orders.instances)
+    with pytest.raises(NoInstance):
+        world.orders.pick()
+
+
+async def test_instance_that_expired_during_a_disconnect_is_used(world: World) -> None:
+    world.lose_watch()
+    await world.expire()
+
+    await world.reload()
+
+    assert world.orders.pick().id == "o-1"
+
+
+async def test_expired_instance_stays_in_use_without_the_registry(world: World) -> None:
+    await world.expire()
+
+    await world.registry.stop()
+    await until(lambda: world.orders.source == "cache")
+
+    assert world.orders.pick().id == "o-1"
