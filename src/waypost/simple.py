@@ -36,6 +36,7 @@ from waypost._client.connect import connect
 from waypost._client.extras import require_server
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
+from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
 from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
 from waypost.balance.pool import validate_policy
@@ -239,7 +240,12 @@ class ServiceRegistry:
         if registration is not None:
             registration.leave()
             return
-        for instance in self._client.resolve(name, health="any").instances:
+        instances, core = (
+            self._client.resolve(name, health="any").instances,
+            current_core(self._client),
+        )
+        # Include expired instances, so that consumers stop calling the URL as a last resort.
+        for instance in (*instances, *client_loop_of(core).wait(core.expired(name))):
             if _taken_apart(url_of(instance)) == wanted:
                 with suppress(UnknownInstance, UnknownService):  # It may have been removed already.
                     self._client.deregister(name, instance.id)

@@ -2,8 +2,9 @@
 
 import asyncio
 import socket
+import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 import pytest
@@ -13,9 +14,11 @@ import waypost
 from waypost import testing
 from waypost._client import last_resort
 from waypost._client.registry import core_of
-from waypost._protocol import wire
+from waypost._server.registry.sessions import expired_instances
 from waypost.errors import NoInstance, UnknownService
 from waypost.testing._registry import AsyncTemporaryRegistry
+
+EXPIRED_S = 60
 
 
 @dataclass
@@ -55,6 +58,7 @@ def listener() -> Iterator[socket.socket]:
 
 @pytest.fixture
 async def world(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(expired_instances, "EXPIRED_MS", EXPIRED_S * 1000)
     monkeypatch.setattr(last_resort, "POLL_S", 0.02)
     monkeypatch.setattr(last_resort, "PROBE_S", 0.02)
     monkeypatch.setattr("waypost.testing._controller.RESPONSE_TIMEOUT_S", 0.2)
@@ -72,13 +76,13 @@ async def world(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> Asy
 
 
 async def test_no_pick_fails_when_the_last_instance_expires(world: World) -> None:
-    expiring = asyncio.create_task(world.expire())
-    while not expiring.done():
-        assert world.orders.pick().id == "o-1"
-        await asyncio.sleep(0)
-    await expiring
+    sizes: set[int] = set()
+    live_view = core_of(world.consumer).views.follow("orders")
+    live_view.refreshes.append(lambda: sizes.add(len(world.orders.instances)))
+    await world.expire()
+    assert sizes == {1}
 
-    await world.registry.clock.advance(wire.EXPIRED_MS / 1000 - 20)
+    await world.registry.clock.advance(EXPIRED_S - 20)
     assert (world.orders.records, world.orders.pick().id) == ((), "o-1")
 
     await world.registry.clock.advance(20)
@@ -113,6 +117,29 @@ async def test_expired_instance_is_skipped_after_its_calls_fail(world: World) ->
         await asyncio.sleep(0.01)  # Failures that overlap count as one.
 
     await until(lambda: not world.orders.instances)
+
+
+def test_plain_classes_call_an_expired_provider_until_its_url_is_deregistered(
+    listener: socket.socket,
+) -> None:
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    with (
+        testing.registry() as registry,
+        closing(waypost.ServiceRegistry(registry.address)) as provider,
+        closing(waypost.ServiceRegistry(registry.address)) as consumer,
+    ):
+        provider.register("orders", url)
+        assert consumer.get_service("orders") == url
+        registry.silence(url)
+        registry.clock.advance(11)
+        assert (registry.instances("orders"), consumer.get_service("orders")) == ([], url)
+
+        consumer.deregister("orders", url)
+
+        deadline = time.monotonic() + 10
+        while consumer.get_service("orders") is not None:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
 
 
 async def withdraw(world: World, how: str) -> None:

@@ -29,8 +29,9 @@ from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost.balance import PolicyName
 from waypost.balance.pool import validate_policy
-from waypost.errors import Unavailable, WaypostError
+from waypost.errors import Denied, Invalid, Unavailable, WaypostError
 from waypost.model import (
+    Instance,
     ServiceName,
     validate_service,
 )
@@ -163,6 +164,15 @@ class ClientCore:
         return self._client_loop.call(
             lambda: ChangeQueue(self.views.follow(service), self._client_loop, self.timeout_s)
         )
+
+    @on_client_loop
+    async def expired(self, name: ServiceName) -> list[Instance]:
+        """Return the expired instances of a service that consumers may call as a last resort."""
+        try:
+            body = await self.requests.send(wire.EXPIRED, lambda: name)
+        except (Invalid, Denied):  # An older node does not know the request.
+            return []
+        return [record.instance for record in wire.decode_resolved(body).records]
 
     @on_client_loop
     async def learn_site_names(self, wait_s: float) -> None:

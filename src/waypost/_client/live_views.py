@@ -318,7 +318,10 @@ class LiveView:
         began = loop.time()
         for refresh in self.refreshes:
             refresh()
+        was_checking = self.last_resort.is_checking
         self.last_resort.stop_if_unneeded()
+        if was_checking and not self.last_resort.is_checking:
+            self._notify_followers([])
         took_s = loop.time() - began
         self._rests_until = began + REST * took_s if took_s > REST_FROM_S else began
         self._save(began + took_s)
@@ -622,6 +625,10 @@ class ChangeQueue:
             else:
                 self._changed.clear()
                 await self._changed.wait()
+        # Don't report a removal until the pools know whether to keep the instance as a last resort.
+        while self.live_view.last_resort.is_checking and not self.is_closed:
+            self._changed.clear()
+            await self._changed.wait()
 
     def _take_in(self) -> None:
         self.live_view.settle()  # Update ``Service`` objects before delivering the changes.
