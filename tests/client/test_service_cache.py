@@ -207,7 +207,7 @@ async def test_the_registry_replaces_what_was_on_disk_as_soon_as_it_answers(tmp_
         watch = registry.watch("orders")
         assert (await anext(watch)).record.instance.port == 9001
         async with scripted() as node:
-            node.cluster = "c1"
+            node.cluster, node.revision = "c1", 5
 
             def snapshot(peer: Peer, watch_id: int, body: bytes) -> None:
                 assert wire.decode_watch(body).since == 0

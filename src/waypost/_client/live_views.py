@@ -5,6 +5,9 @@ and the view keeps its data while disconnected. After all subscribers have appli
 client confirms it to the registry, at most once per event loop iteration. A drain waits for these
 confirmations.
 
+A view never goes back to an older state. If the connected node is behind the view or the cache, the
+view keeps its data and starts its watch once the node has caught up.
+
 A subscriber that falls too far behind receives the difference to the latest state instead of every
 change, so its backlog stays bounded.
 """
@@ -24,7 +27,8 @@ from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
 from waypost._client.last_resort import LastResort
-from waypost._client.service_cache import CachedService, ServiceCache
+from waypost._client.node_progress import POLL_MAX_S, NodeProgress
+from waypost._client.service_cache import CachedService, ServiceCache, is_older
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View, diff
 from waypost._protocol import wire
@@ -110,6 +114,11 @@ class LiveView:
 
         While the client is disconnected, the age of the view is computed from this time.
         """
+        self._cached_revision: Revision = 0
+        """The revision of the cache entry from which the view was loaded, until a snapshot arrives.
+        """
+        self._waiting_since: float | None = None
+        """The event loop time since which the view has been waiting for a node to catch up."""
         self._saved_at = 0.0
         self._hold: asyncio.TimerHandle | None = None
         """The timer that removes stale instances after the registry has lost its data."""
@@ -142,9 +151,11 @@ class LiveView:
     def current_at_ms(self) -> int:
         """Return the Unix time at which the view was last current, in milliseconds."""
         last_contact_at_ms = self._views.last_contact_at_ms()
-        if self.view.source == "follower" and last_contact_at_ms:
-            return last_contact_at_ms
-        return self._as_of_ms
+        if self.view.source != "follower" or not last_contact_at_ms:
+            return self._as_of_ms
+        # A node without a quorum may know less about the age of the data than the view does.
+        is_stale = self._views.node is not None and self._views.node.is_stale
+        return max(self._as_of_ms, last_contact_at_ms) if is_stale else last_contact_at_ms
 
     async def ready(self, timeout_s: float) -> None:
         """Wait until the view is loaded from the registry or, failing that, from the cache.
@@ -185,7 +196,7 @@ class LiveView:
         recalled = self._views.cache.recall(self.service) if self.service else None
         if recalled is not None and not self.is_known:
             known, source = recalled
-            self._as_of_ms = known.as_of_ms
+            self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
             self._notify(self.view.load(known.cluster, known.records, source))
 
     # Connection events
@@ -195,7 +206,13 @@ class LiveView:
         connection = self._views.connection
         if connection is None or self.watch_id or self.error is not None or self._is_forgotten:
             return
-        self._parts = []
+        node = self._views.node
+        assert node is not None
+        if self._must_wait_for(node):
+            self.lost()
+            node.poll()
+            return
+        self._parts, self._waiting_since = [], None
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
@@ -205,6 +222,30 @@ class LiveView:
         )
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
+    def _must_wait_for(self, node: NodeProgress) -> bool:
+        """Return True if watching on this node would replace the data with an older state."""
+        # A node with a quorum resumes a watch correctly even if it lags behind the view.
+        if not (node.is_stale or self._cached_revision or self._waiting_since is not None):
+            return False
+        known = self.cached()
+        if known is None or not is_older(node.cluster, node.revision, node.as_of_ms, known):
+            return False
+        if self._waiting_since is None:
+            self._waiting_since = asyncio.get_running_loop().time()
+            self._recall()
+        if node.current_at < self._waiting_since:
+            return True
+        # The node has every committed write, so the registry has lost the newer state.
+        self.view.revision = 0
+        return False
+
+    def cached(self) -> CachedService | None:
+        """Return the latest known state of the service, from the view or else from the cache."""
+        if self.is_known:
+            return self._known()
+        recalled = self._views.cache.recall(self.service) if self.service else None
+        return None if recalled is None else recalled[0]
+
     def take(self, cluster: str, kind: int, body: bytes) -> None:
         """Process a watch event."""
         match kind:
@@ -213,7 +254,7 @@ class LiveView:
                 self._parts += snapshot.records
                 if snapshot.more:
                     return
-                parts, self._parts = self._parts, []
+                parts, self._parts, self._cached_revision = self._parts, [], 0
                 reported = self.view.replace(cluster, snapshot.revision, parts)
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
@@ -258,10 +299,9 @@ class LiveView:
             self._hold.cancel()
             self._hold = None
 
-    def note_time(self, last_contact_at_ms: int) -> None:
+    def note_time(self) -> None:
         """Record the time of the last contact with the registry, if the watch is connected."""
-        if self.view.source == "follower" and last_contact_at_ms:
-            self._as_of_ms = last_contact_at_ms
+        self._as_of_ms = self.current_at_ms()
 
     def _refused(self, error: WaypostError) -> None:
         del self._views.by_id[self.watch_id]
@@ -354,8 +394,9 @@ class LiveView:
 
     def _known(self) -> CachedService:
         records: list[Record] = list(self.view.records.values())
+        revision = self.view.revision or self._cached_revision
         return self._views.cache.known(
-            self.service, self.view.cluster, self.current_at_ms(), records
+            self.service, self.view.cluster, self.current_at_ms(), records, revision
         )
 
 
@@ -366,6 +407,8 @@ class LiveViews:
         self.channel = channel
         self.cache = cache
         self.connection: Connection | None = None
+        self.node: NodeProgress | None = None
+        """The progress of the connected node, or None if the client has never connected."""
         self.by_id: dict[int, LiveView] = {}
         """The views by their watch id on the current connection."""
         self._by_service: dict[ServiceName, LiveView] = {}
@@ -377,6 +420,7 @@ class LiveViews:
         if live_view is None:
             live_view = self._by_service[service] = LiveView(service, self)
             live_view.begin()
+            self._poll_if_stale()
         return live_view
 
     def find(self, service: ServiceName) -> LiveView | None:
@@ -408,11 +452,14 @@ class LiveViews:
     def last_contact_at_ms(self) -> int:
         """Return the Unix time in milliseconds at which the registry last sent data.
 
-        Return 0 if the client is disconnected.
+        Return 0 if the client is disconnected. If the node has no quorum, return the time at which
+        its data was last current.
         """
         connection = self.connection  # Read once, as another thread may reset the attribute.
         if connection is None:
             return 0
+        if (node := self.node) is not None and node.is_stale:
+            return node.as_of_ms
         ago_s = self._loop.time() - connection.last_contact_at
         return int((time.time() - ago_s) * 1000)
 
@@ -423,16 +470,39 @@ class LiveViews:
         self._note_time()
         if self.connection is not None:
             self.connection.on_event = _ignore
+        if self.node is not None:
+            self.node.close()
+        self.node = node = NodeProgress(connection, self._begin_all)
         self.connection = connection
         connection.on_event = self._take
+        leave = connection.on_going
+
+        def on_going() -> None:
+            leave()
+            # A node also sends its clients away when it loses its quorum. Ask for the reason if
+            # this client finds no better node.
+            node.poll(POLL_MAX_S / 2)
+
+        connection.on_going = on_going
         self.by_id.clear()
-        for live_view in list(self._by_service.values()):
+        for live_view in self._by_service.values():
             live_view.watch_id = 0
+        self._begin_all()
+
+    def _begin_all(self) -> None:
+        for live_view in list(self._by_service.values()):
             live_view.begin()
+        self._poll_if_stale()
+
+    def _poll_if_stale(self) -> None:
+        if self.node is not None and self.node.is_stale and self._by_service:
+            self.node.poll()
 
     def disconnected(self) -> None:
         """Mark all views as disconnected. They keep their instances."""
         self._note_time()
+        if self.node is not None:
+            self.node.close()
         self.connection = None
         self.by_id.clear()
         for live_view in self._by_service.values():
@@ -450,9 +520,8 @@ class LiveViews:
         self._by_service.clear()
 
     def _note_time(self) -> None:
-        last_contact_at_ms = self.last_contact_at_ms()
         for live_view in self._by_service.values():
-            live_view.note_time(last_contact_at_ms)
+            live_view.note_time()
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
         live_view = self.by_id.get(watch_id)

@@ -28,6 +28,7 @@ from waypost._client.desired_state import HOST_TO_FIND, error_of
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.service import LiveService, Service
+from waypost._client.service_cache import STALE_MS, is_older
 from waypost._client.thread import (
     client_loop_of,
     on_client_loop,
@@ -47,6 +48,7 @@ from waypost.model import (
     HealthFilter,
     Instance,
     LoadReport,
+    Query,
     Record,
     Revision,
     ServiceName,
@@ -366,8 +368,8 @@ class Registry:
         """Look up the instances of a service.
 
         A result from the registry is never older than one this client has already seen. If the
-        registry is unreachable, the last cached result is returned, unless ``consistency`` or
-        ``max_stale`` is set.
+        registry is unreachable, or a node without a quorum has older data than the cache, the last
+        cached result is returned, unless ``consistency`` or ``max_stale`` is set.
 
         Args:
             service: The service name, such as "orders" or "team-a/orders".
@@ -401,23 +403,37 @@ class Registry:
             body = await self._requests.send(
                 wire.RESOLVE,
                 lambda: wire.Resolve(service, query, consistency, stale_ms, self._channel.seen),
-                is_patient=lambda: wants_fresh or self._recall(service) is None,
+                is_patient=lambda: wants_fresh or self._recall(service, query) is None,
             )
         except Unavailable:
-            recalled = None if wants_fresh else self._recall(service)
+            recalled = None if wants_fresh else self._recall(service, query)
             if recalled is None:
                 raise
-            records = tuple(select(recalled.records, query))
-            return msgspec.structs.replace(recalled, records=records)
-        resolved = wire.decode_resolved(body)
+            return recalled
+        return self._result(service, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
+
+    def _result(
+        self, service: ServiceName, query: Query, resolved: wire.Resolved, *, wants_fresh: bool
+    ) -> ResolveResult:
+        """Cache and return a node's response, or return the cached result if that is newer."""
+        cluster, revision, live_view = (
+            self._channel.cluster,
+            resolved.revision,
+            self._views.find(service),
+        )
+        as_of_ms = time.time_ns() // 1_000_000 - resolved.age_ms
+        if resolved.age_ms > STALE_MS and not wants_fresh:
+            recalled = self._cache.recall(service)
+            known = live_view.cached() if live_view else recalled[0] if recalled else None
+            is_behind = known is not None and is_older(cluster, revision, max(0, as_of_ms), known)
+            if is_behind and (result := self._recall(service, query)) is not None:
+                return result
+        self._channel.saw(revision)
+        if query.is_plain and live_view is None:
+            entry = self._cache.known(service, cluster, as_of_ms, resolved.records, revision)
+            self._cache.remember(entry)
         age_s = resolved.age_ms / 1000
-        self._channel.saw(resolved.revision)
-        if query.is_plain and self._views.find(service) is None:
-            as_of_ms = round((time.time() - age_s) * 1000)
-            self._cache.remember(
-                self._cache.known(service, self._channel.cluster, as_of_ms, resolved.records)
-            )
-        return ResolveResult(tuple(resolved.records), resolved.revision, age_s, resolved.source)
+        return ResolveResult(tuple(resolved.records), revision, age_s, resolved.source)
 
     @on_client_loop
     async def services(self, site: str = "") -> ServiceList:
@@ -557,21 +573,21 @@ class Registry:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _recall(self, service: ServiceName) -> ResolveResult | None:
+    def _recall(self, service: ServiceName, query: Query) -> ResolveResult | None:
         """Return the cached instances of a service, or None if nothing is cached."""
         live_view = self._views.find(service)
         if live_view is not None:
             view = live_view.view
             source: Source = "disk" if view.source == "disk" else "cache"
             return ResolveResult(
-                tuple(view.records.values()), view.revision, live_view.age_s, source
+                tuple(select(view.records.values(), query)), view.revision, live_view.age_s, source
             )
         recalled = self._cache.recall(service)
         if recalled is None:
             return None
         known, source = recalled
         age = max(0.0, time.time() - known.as_of_ms / 1000)
-        return ResolveResult(tuple(known.records), 0, age, source)
+        return ResolveResult(tuple(select(known.records, query)), 0, age, source)
 
 
 def core_of(registry: Registry) -> ClientCore:

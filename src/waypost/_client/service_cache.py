@@ -5,22 +5,27 @@ outage. There is one file per registry and service, which is replaced atomically
 second. Files are not synced, because losing the cache is harmless. Their number and size are
 limited, and the oldest files are removed first.
 
+An entry is never replaced by an older one, even if another process wrote it (see ``is_older``).
+
 The cache must never cause a failure, so the first I/O error is logged and all are otherwise
 ignored.
 """
 
 import asyncio
+import contextlib
 import logging
 import os
+import sys
 import time
-from collections.abc import Callable, Iterable
+import zlib
+from collections.abc import Callable, Generator, Iterable
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from waypost.model import Instance, Record, ServiceName, Source
+from waypost.model import Instance, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
 
@@ -46,6 +51,23 @@ REMEMBERED_MAX: Final = 1024
 
 Without a limit, a client that resolves many different names would use more and more memory.
 """
+STALE_MS: Final = 2_000
+"""The age above which a node's data is compared with the cache before it is used.
+
+A node reports such an age only if it has no quorum.
+"""
+RESET_AFTER_MS: Final = 5_000
+"""How much later than a cache file a lower revision must be current to replace the file.
+
+This happens if a registry lost writes but kept its cluster id. The margin is longer than a client
+needs to notice that its node has no quorum.
+"""
+LOCK_WAIT_S: Final = 0.5
+"""How long to wait for another process that is writing to the cache directory.
+
+Writing takes milliseconds. The limit prevents a suspended process from blocking this one.
+"""
+_CHECKSUM_BYTES: Final = 4
 
 
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -58,6 +80,36 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     as_of_ms: int
     """The Unix time at which the records were last current, in milliseconds."""
     records: list[Record]
+    revision: Revision = 0
+    """The revision of the records, or 0 if it is unknown."""
+    checksum: bytes = b""
+    """The CRC-32 of the rest of the file, or empty if an older version wrote the file."""
+
+
+def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedService) -> bool:
+    """Return True if data with this origin and date must not replace a cache entry.
+
+    Revisions order the states of one cluster. The states of different clusters, such as those
+    before and after a restore, can only be ordered by the time at which they were current.
+    """
+    if cluster == than.cluster and than.revision:
+        return revision < than.revision
+    now_ms = time.time_ns() // 1_000_000
+    # An entry from the future must not block all updates after the clock was set back.
+    limit_ms = than.as_of_ms if than.as_of_ms <= now_ms + 1 else now_ms - STALE_MS
+    return bool(than.cluster) and as_of_ms < limit_ms
+
+
+def _successor(old: CachedService | None, new: CachedService) -> CachedService | None:
+    """Return the entry with which ``new`` replaces ``old``, or None if ``old`` must stay."""
+    if old is None:
+        return new
+    if is_older(new.cluster, new.revision, new.as_of_ms, old):
+        return None
+    if new.cluster == old.cluster and new.as_of_ms <= 1:
+        # The node could not date its data, but the data is at least as recent as the old entry.
+        return msgspec.structs.replace(new, as_of_ms=old.as_of_ms)
+    return new
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -90,13 +142,22 @@ class ServiceCache:
         self._has_complained = False
 
     def known(
-        self, service: ServiceName, cluster: str, as_of_ms: int, records: list[Record]
+        self,
+        service: ServiceName,
+        cluster: str,
+        as_of_ms: int,
+        records: list[Record],
+        revision: Revision = 0,
     ) -> CachedService:
         """Build a cache entry for this registry."""
-        return CachedService(FORMAT, self._registry, service, cluster, as_of_ms, records)
+        as_of_ms = max(0, as_of_ms)
+        return CachedService(FORMAT, self._registry, service, cluster, as_of_ms, records, revision)
 
-    def remember(self, known: CachedService) -> None:
-        """Store an entry in memory, and schedule writing it to disk."""
+    def remember(self, entry: CachedService) -> None:
+        """Store an entry in memory and schedule writing it, unless a newer entry is in memory."""
+        known = _successor(self._remembered.get(entry.service), entry)
+        if known is None:
+            return
         self._remembered.pop(known.service, None)
         self._remembered[known.service] = known
         while len(self._remembered) > REMEMBERED_MAX:
@@ -168,11 +229,15 @@ class ServiceCache:
             return None
         path = self._path(service)
         try:
-            known = _decode(path.read_bytes())
+            content = path.read_bytes()
+            known = _decode(content)
         except FileNotFoundError:
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             self._complain(f"Ignoring the unreadable cache file {path}: {error}")
+            return None
+        if known.checksum not in (b"", _checksum(content)):
+            self._complain(f"Ignoring the damaged cache file {path}.")
             return None
         if (known.format, known.registry, known.service) != (FORMAT, self._registry, service):
             return None
@@ -183,15 +248,22 @@ class ServiceCache:
             return
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            for known in entries:
-                self._write_one(known)
+            with _locked(self._directory):
+                for known in entries:
+                    self._write_one(known)
             self._prune()
         except OSError as error:
             self._complain(f"Cannot write the service cache to {self._directory}: {error}")
 
-    def _write_one(self, known: CachedService) -> None:
-        content = _encode(known)
-        path = self._path(known.service)
+    def _write_one(self, entry: CachedService) -> None:
+        path, old = self._path(entry.service), self._read(entry.service)
+        if old is not None and entry.as_of_ms > _modified_at(path) * 1000 + RESET_AFTER_MS:
+            old = None
+        known = _successor(old, entry)
+        if known is None:
+            return
+        content = _encode(msgspec.structs.replace(known, checksum=bytes(_CHECKSUM_BYTES)))
+        content = content[:-_CHECKSUM_BYTES] + _checksum(content)
         if len(content) > FILE_BYTES_MAX:
             self._complain(
                 f"Service {known.service} is too large for the disk cache ({len(content)} bytes, "
@@ -201,9 +273,15 @@ class ServiceCache:
             path.unlink(missing_ok=True)
             return
         beside = path.with_suffix(f".{os.getpid()}.tmp")
-        beside.touch(mode=0o600)  # Restrict access, as the data may be confidential.
-        beside.write_bytes(content)
-        beside.replace(path)
+        try:
+            beside.touch(mode=0o600)  # Restrict access, as the data may be confidential.
+            beside.write_bytes(content)
+            if path.is_dir():
+                path.rmdir()
+            beside.replace(path)
+        except OSError as error:
+            self._complain(f"Cannot write the cache file {path}: {error}")
+            beside.unlink(missing_ok=True)
 
     def _prune(self) -> None:
         assert self._directory is not None
@@ -218,6 +296,35 @@ class ServiceCache:
         if not self._has_complained:
             self._has_complained = True
             log.warning("%s", what)
+
+
+def _checksum(content: bytes) -> bytes:
+    """Return the checksum of a cache file, which ends with that checksum."""
+    return zlib.crc32(memoryview(content)[:-_CHECKSUM_BYTES]).to_bytes(_CHECKSUM_BYTES)
+
+
+@contextlib.contextmanager
+def _locked(directory: Path) -> Generator[None]:
+    """Keep other clients from replacing a file between this client's check and its write.
+
+    If the directory cannot be locked in time, continue without the lock.
+    """
+    if sys.platform == "win32":
+        yield
+        return
+    import fcntl
+
+    file = os.open(directory, os.O_RDONLY)
+    try:
+        until = time.monotonic() + LOCK_WAIT_S
+        while time.monotonic() < until:
+            with contextlib.suppress(OSError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            time.sleep(LOCK_WAIT_S / 100)
+        yield
+    finally:
+        os.close(file)
 
 
 def _modified_at(path: Path) -> float:

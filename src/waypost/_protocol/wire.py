@@ -186,6 +186,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Empty if there are no remote sites.
     """
+    stale_ms: int = 0
+    """The age of the node's data if the node has no quorum, and otherwise 0."""
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -681,8 +683,8 @@ def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
     fields.
     """
     fields = msgspec.structs.astuple(value)
-    if isinstance(value, Welcome) and not value.sites:
-        fields = fields[:-1]
+    if isinstance(value, Welcome) and not value.stale_ms:
+        fields = fields[:-1] if value.sites else fields[:-2]
     return fields if fields[-1] else fields[:-1]
 
 

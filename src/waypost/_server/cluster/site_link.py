@@ -207,8 +207,8 @@ class SiteLink:
         if connection is not self._channel.connection:
             return
         current_at_s = requested_s - status.age_ms / 1000
-        is_behind = status.cluster == site.cluster and status.revision < site.revision
-        # Don't watch a remote node whose revision is behind the local replica, unless the remote
+        is_behind = status.revision < site.revision or site.cluster not in ("", status.cluster)
+        # Don't watch a remote node that is behind the replica or has another cluster id, unless the
         # site was restored from a backup. A restore is assumed if the remote node was in sync with
         # its cluster after the replica's last change. The remote data then replaces the replica.
         if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):

@@ -517,6 +517,7 @@ class RequestHandler:
             self._node.leader,
             0 if self._principal is None else self._node.left_ms(self._principal.until_ms),
             self._reads.site_names,
+            self._node.age_ms if self._node.is_cut_off else 0,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 
