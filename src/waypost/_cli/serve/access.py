@@ -19,7 +19,8 @@ from waypost._protocol.connection_string import (
 from waypost._protocol.identities import INVITE_PREFIX, sha256_of
 from waypost._protocol.ip import is_loopback
 from waypost._server.app import Server
-from waypost._server.cluster.directory_identity import has_cluster
+from waypost._server.cluster.data_files import check_data_files
+from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.config import NATIVE_PORT
 from waypost._server.pki.cluster_secret import generate_invite
 from waypost._server.pki.node_keys import secret_path
@@ -52,9 +53,12 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
     if options["insecure"] or is_loopback(host):
         return False
     data_dir = options["data_dir"]
-    if data_dir and secret_path(data_dir).exists():
+    if data_dir:
+        check_data_files(data_dir)
+    identity = member_identity(data_dir)
+    if (data_dir and secret_path(data_dir).exists()) or (identity and identity.fingerprint):
         return True
-    if data_dir and has_cluster(data_dir):
+    if identity is not None:
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication, but {host} is reachable "
             "from other machines. Start the node with its previous options and run 'waypost "

@@ -1,9 +1,12 @@
 """The identity file of a data directory, which stores the cluster id, node id and node name.
 
-The file is written atomically, before any other data.
+The file is written atomically, before any other data. Its last field is a checksum of the bytes
+before that field. A file without a checksum is accepted, so that it can be recreated by hand.
 """
 
+import re
 import secrets
+import zlib
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +19,7 @@ from waypost.errors import CorruptData
 
 IDENTITY: Final = "identity.json"
 FORMAT: Final = 2
+_CHECKSUM: Final = re.compile(rb',"checksum":(\d{1,10})}\Z')
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,6 +46,8 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """True if this node created a registry whose first log entry must enable authentication."""
     initial_version: int = 0
     """The first cluster version if this node created the cluster, and otherwise 0."""
+    fingerprint: str = ""
+    """The fingerprint of the cluster secret at the last start, or empty if there was no secret."""
 
 
 def generate_nid() -> int:
@@ -55,15 +61,14 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
         return None
     file = disk.open(IDENTITY)
     try:
-        identity = msgspec.json.decode(disk.read(file, 0, 1 << 20), type=DirectoryIdentity)
+        content = disk.read(file, 0, 1 << 20)
+        checksum = _CHECKSUM.search(content)
+        if checksum and int(checksum[1]) != zlib.crc32(content[: checksum.start()]):
+            raise unreadable_identity(directory, "it does not match its checksum")
+        identity = msgspec.json.decode(content, type=DirectoryIdentity)
         int(identity.cluster or "0", 16)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise CorruptData(
-            f"{directory}/{IDENTITY} cannot be read ({error}). Restore it from a backup, or "
-            f'recreate it as {{"format": {FORMAT}, "cluster": "<16 hex digits>", "node": '
-            f'"<name>", "nid": <number>}}. \'waypost snapshot inspect {directory} --json\' '
-            "shows the cluster, and shows the nid as 'node'."
-        ) from None
+        raise unreadable_identity(directory, str(error)) from None
     finally:
         disk.close(file)
     if identity.format != FORMAT:
@@ -74,12 +79,22 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
     return identity
 
 
-def has_cluster(directory: str) -> bool:
-    """Return True if a data directory already belongs to a cluster."""
-    if not (Path(directory) / IDENTITY).exists():
-        return False
+def unreadable_identity(directory: str, why: str) -> CorruptData:
+    """Build the error for an identity file that is missing or damaged."""
+    return CorruptData(
+        f"{directory}/{IDENTITY} cannot be used ({why}). Restore it from a backup, or recreate it "
+        f'as {{"format": {FORMAT}, "cluster": "<16 hex digits>", "node": "<name>", "nid": '
+        f"<number>}}. 'waypost snapshot inspect {directory} --json' shows the cluster, and shows "
+        "the nid as 'node'."
+    )
+
+
+def member_identity(directory: str) -> DirectoryIdentity | None:
+    """Return the identity of a data directory, or None unless it already belongs to a cluster."""
+    if not directory or not (Path(directory) / IDENTITY).exists():
+        return None
     identity = read_identity(ReadOnlyDisk(Path(directory)), directory)
-    return identity is not None and bool(identity.cluster)
+    return identity if identity is not None and identity.cluster else None
 
 
 def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
@@ -88,8 +103,11 @@ def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
     if temporary in disk.names():
         disk.unlink(temporary)  # Remove the temporary file left over from an interrupted write.
     file = disk.create(temporary, 0)
-    disk.write(file, [msgspec.json.encode(identity)], 0)
-    disk.sync(file)
-    disk.close(file)
+    fields = msgspec.json.encode(identity).removesuffix(b"}")
+    try:
+        disk.write(file, [fields, b',"checksum":%d}' % zlib.crc32(fields)], 0)
+        disk.sync(file)
+    finally:
+        disk.close(file)
     disk.rename(temporary, IDENTITY)
     disk.sync_names()

@@ -11,14 +11,15 @@ from waypost._protocol.certificates import signing_request
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.identities import sha256_of
 from waypost._server.cluster.bootstrap import RETRY_S, redeem_invite
-from waypost._server.cluster.directory_identity import has_cluster
+from waypost._server.cluster.data_files import check_data_files
+from waypost._server.cluster.directory_identity import DirectoryIdentity, member_identity
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,
     generate_cluster_secret,
     read_cluster_secret,
 )
-from waypost._server.pki.node_keys import NodeKeys, secret_path
+from waypost._server.pki.node_keys import NodeKeys, key_path, lost_key, lost_secret, secret_path
 from waypost._server.transport.peer_frames import Invited
 from waypost.errors import Invalid, Unavailable, with_cause
 
@@ -29,11 +30,22 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     """Load or create a node's keys.
 
     Raises:
+        CorruptData: A file in the data directory is missing, damaged or inaccessible.
         Invalid: The node's options conflict with the contents of its data directory.
     """
-    keys = NodeKeys(config.data_dir, config.name)
-    is_new = not (config.data_dir and has_cluster(config.data_dir))
+    data_dir = config.data_dir
+    if data_dir:
+        check_data_files(data_dir)
+    identity = member_identity(data_dir)
+    # The other members accept only the key that they know, so a new key would not help.
+    had_secret = identity is not None and (identity.fingerprint or secret_path(data_dir).exists())
+    if identity and identity.has_peers and had_secret and not key_path(data_dir).exists():
+        raise lost_key(key_path(data_dir), "is missing")
+    keys = NodeKeys(data_dir, config.name)
+    is_new = identity is None
     given = read_cluster_secret(config.secret_file) if config.secret_file else None
+    if identity is not None and identity.fingerprint:
+        _verify_secret(keys, identity, given, data_dir)
     if keys.present is not None:
         if given is not None:
             _require_same(keys, given.fingerprint, config.data_dir, "--secret-file")
@@ -51,6 +63,28 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     elif config.must_be_secured and is_new:
         keys.use(ClusterSecret(generate_cluster_secret()))
     return keys
+
+
+def _verify_secret(
+    keys: NodeKeys, identity: DirectoryIdentity, given: ClusterSecret | None, data_dir: str
+) -> None:
+    """Check that the stored secret is the one that the node last used, or repair it."""
+
+    def is_current(fingerprint: str) -> bool:
+        if keys.was_used(identity.fingerprint):  # The secret was rotated since the last start.
+            return not keys.was_used(fingerprint)
+        return fingerprint == identity.fingerprint
+
+    if keys.present is not None and (
+        keys.was_used(identity.fingerprint) or is_current(keys.fingerprint)
+    ):
+        return
+    if given is None or not is_current(given.fingerprint):
+        what = "is missing" if keys.present is None else "is not the secret of this cluster"
+        raise lost_secret(secret_path(data_dir), what)
+    log.warning("Restoring %s from --secret-file.", secret_path(data_dir))
+    keys.present = None
+    keys.use(given, keys.previous)
 
 
 def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) -> None:

@@ -24,7 +24,7 @@ from waypost._consensus.core.replicated import ReplicatedCore
 from waypost._consensus.core.settings import LAN, Settings
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member
-from waypost._consensus.storage.disk import Disk, RealDisk
+from waypost._consensus.storage.disk import NO_ROOM, Disk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._protocol.connection_string import ConnectionString
@@ -37,6 +37,7 @@ from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
     generate_nid,
     read_identity,
+    unreadable_identity,
     write_identity,
 )
 from waypost._server.cluster.peer_nodes import Cluster
@@ -260,23 +261,9 @@ def _open(
     new_node: Callable[[str, Catalog], Node],
 ) -> Node:
     me, cluster_id = identity.nid, int(identity.cluster, 16)
-    snapshots = SnapshotStore(disk, cluster=cluster_id, node=me)
-    newest = snapshots.newest()
-    catalog = Catalog(version=V1) if newest is None else load(newest.chunks)
-    wal, boot = Wal.open(
-        disk,
-        cluster=cluster_id,
-        node=me,
-        snap=None if newest is None else newest.snap,
-        snap_epoch=None if newest is None else newest.epoch,
-        has_peers=identity.has_peers,
-        accept_data_loss=config.accept_data_loss,
-    )
-    for note in (*snapshots.notes, *wal.notes):
-        log.warning("recovery: %s", note)
+    catalog, snapshots, wal, boot = _recover(config, identity, disk)
     storage = Storage(wal, snapshots, shut)
     try:
-        _note_peers(disk, identity, boot)
         # The lineage is an id for the log's history. It equals the cluster id until a disaster
         # recovery assigns a new lineage, so read the lineage from the epoch. If the node has just
         # joined and has not started an epoch yet, use the epoch that its peers sent.
@@ -286,6 +273,7 @@ def _open(
         # Report the lineage to clients as the cluster id. After a disaster recovery, clients then
         # see a new id and discard their cached revisions.
         node = new_node(f"{lineage:016x}", catalog)
+        _update_identity(disk, identity, boot, node.keys.fingerprint)
         applied = boot.snap.index
         member_time = MemberTime(clock)
         taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
@@ -322,6 +310,34 @@ def _open(
     if (config.initial_cluster or config.seeds) and not config.follows_only:
         cluster.join()
     return node
+
+
+def _recover(
+    config: NodeConfig, identity: DirectoryIdentity, disk: Disk
+) -> tuple[Catalog, SnapshotStore, Wal, Boot]:
+    """Load the newest intact snapshot and open the log."""
+    cluster_id = int(identity.cluster, 16)
+    snapshots = SnapshotStore(disk, cluster=cluster_id, node=identity.nid)
+    try:
+        newest = snapshots.newest()
+        for note in snapshots.notes:
+            log.warning("recovery: %s", note)
+        catalog = Catalog(version=V1) if newest is None else load(newest.chunks)
+        wal, boot = Wal.open(
+            disk,
+            cluster=cluster_id,
+            node=identity.nid,
+            snap=None if newest is None else newest.snap,
+            snap_epoch=None if newest is None else newest.epoch,
+            has_peers=identity.has_peers,
+            accept_data_loss=config.accept_data_loss,
+        )
+    except Invalid as error:
+        why = f"it does not match the other files: {error.message.partition('. ')[0]}"
+        raise unreadable_identity(config.data_dir, why) from None
+    for note in wal.notes:
+        log.warning("recovery: %s", note)
+    return catalog, snapshots, wal, boot
 
 
 def _engine(
@@ -444,12 +460,17 @@ def _alone(lineage: int, nid: int, name: str) -> Epoch:
     return Epoch(lineage, 1, ALONE, {nid: Peer(name, "")}, 1, nid)
 
 
-def _note_peers(disk: Disk, identity: DirectoryIdentity, boot: Boot) -> None:
-    """Record in the identity file whether the node has peers.
+def _update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, fingerprint: str) -> None:
+    """Record in the identity file whether the node has peers, and which secret it uses.
 
-    The next startup uses this flag to decide whether a damaged log can be repaired from the peers.
+    The next startup needs both to detect and repair damage. A full disk postpones the update.
     """
     epoch = boot.left or boot.epoch
-    has_peers = epoch is not None and set(epoch.members) != {identity.nid}
-    if epoch is not None and has_peers != identity.has_peers:
-        write_identity(disk, msgspec.structs.replace(identity, has_peers=has_peers))
+    has_peers = identity.has_peers if epoch is None else set(epoch.members) != {identity.nid}
+    updated = msgspec.structs.replace(identity, has_peers=has_peers, fingerprint=fingerprint)
+    try:
+        if updated != identity:
+            write_identity(disk, updated)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise

@@ -11,6 +11,8 @@ Files are written atomically and are readable only by their owner.
 """
 
 import asyncio
+import contextlib
+import logging
 import secrets
 import ssl
 from collections.abc import Callable
@@ -18,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
@@ -30,7 +33,9 @@ from waypost._protocol.certificates import (
 )
 from waypost._server.pki.cluster_secret import ClusterSecret, read_cluster_secret
 from waypost._server.pki.private_files import create_private, load_chain, replace_private
-from waypost.errors import Invalid
+from waypost.errors import CorruptData, Invalid
+
+log = logging.getLogger("waypost.cluster")
 
 KEYS: Final = "keys"
 _PRESENT: Final = "cluster-secret"
@@ -94,13 +99,7 @@ class NodeKeys:
     def own_key(self) -> ec.EllipticCurvePrivateKey:
         """This node's private key, which is generated on first use."""
         if self._own is None:
-            pem = key_pem(generate_key())
-            if self._folder is not None:
-                create_private(self._folder / _NODE, pem)
-                pem = (self._folder / _NODE).read_bytes()
-            own = load_pem_private_key(pem, None)
-            assert isinstance(own, ec.EllipticCurvePrivateKey)
-            self._own = own
+            self._own = generate_key() if self._folder is None else _load_key(self._folder / _NODE)
         return self._own
 
     @property
@@ -134,12 +133,18 @@ class NodeKeys:
     def use(self, secret: ClusterSecret, previous: ClusterSecret | None = None) -> None:
         """Make ``secret`` the current cluster secret. Repeating this call after a crash is safe."""
         self.previous = previous or self.present
-        if self.previous is not None:
-            self._write(_RETIRED + self.previous.fingerprint, "")
-            self._write(_PREVIOUS, self.previous.text)
-        self._write(_PRESENT, secret.text)
-        for fingerprint in self.staged:
-            self._remove(_STAGED + fingerprint)
+        try:
+            if self.previous is not None:
+                self._write(_RETIRED + self.previous.fingerprint, "")
+                self._write(_PREVIOUS, self.previous.text)
+            self._write(_PRESENT, secret.text)
+            for fingerprint in self.staged:
+                self._remove(_STAGED + fingerprint)
+        except OSError as error:
+            if secret.fingerprint not in self.staged:
+                raise
+            # A full disk must not stop the node. The next start switches to the staged file again.
+            log.warning("Cannot store the switch to the new cluster secret yet: %s", error)
         self.present, self.staged = secret, {}
         self._changed()
 
@@ -151,7 +156,8 @@ class NodeKeys:
     def retire_previous(self) -> None:
         """Stop accepting clients that still use the fingerprint of the previous cluster secret."""
         if self.previous is not None:
-            self._remove(_PREVIOUS)
+            with contextlib.suppress(OSError):  # The next start deletes the file again.
+                self._remove(_PREVIOUS)
             self.previous = None
             self._changed()
 
@@ -164,7 +170,7 @@ class NodeKeys:
 
     def _read(self, pattern: str) -> list[ClusterSecret]:
         paths = [] if self._folder is None else sorted(self._folder.glob(pattern))
-        return list(map(read_cluster_secret, paths))
+        return list(map(_load_secret, paths))
 
     def _write(self, name: str, text: str) -> None:
         if self._folder is not None:
@@ -230,6 +236,48 @@ class _ContextOfSecret(ssl.SSLContext):
 def secret_path(data_dir: str | Path) -> Path:
     """Return the path at which a node stores the current cluster secret."""
     return Path(data_dir) / KEYS / _PRESENT
+
+
+def key_path(data_dir: str | Path) -> Path:
+    """Return the path at which a node stores its private key."""
+    return Path(data_dir) / KEYS / _NODE
+
+
+def lost_key(path: Path, what: str) -> CorruptData:
+    """Build the error for a private key that is missing or damaged."""
+    return CorruptData(
+        f"The node key {path} {what}. Restore it from a backup. Without a backup, delete the file "
+        "on a single node, or empty the data directory of a cluster member and join it again."
+    )
+
+
+def lost_secret(path: Path, what: str) -> CorruptData:
+    """Build the error for a stored cluster secret that is missing or damaged."""
+    fix = "and pass the secret with --secret-file" if path.name == _PRESENT else "if none has it"
+    return CorruptData(
+        f"The secret file {path} {what}. Copy the file from another member or a backup, or delete "
+        f"it {fix}."
+    )
+
+
+def _load_secret(path: Path) -> ClusterSecret:
+    try:
+        return read_cluster_secret(path)
+    except (Invalid, UnicodeError):
+        raise lost_secret(path, "is damaged") from None
+
+
+def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
+    """Load a node's private key, creating the file if it does not exist."""
+    if not path.exists():
+        create_private(path, key_pem(generate_key()))
+    try:
+        key = load_pem_private_key(path.read_bytes(), None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise lost_key(path, "is damaged") from None
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise lost_key(path, "is damaged")
+    return key
 
 
 def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:

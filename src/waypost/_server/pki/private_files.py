@@ -54,6 +54,9 @@ def _write_temporary(path: Path, content: bytes) -> Path:
     try:
         os.write(file, content)
         os.fsync(file)
+    except OSError:
+        temporary.unlink()
+        raise
     finally:
         os.close(file)
     return temporary

@@ -143,6 +143,8 @@ class Node:
         self._engine = engine
         self.startup = Startup(self.startup.started_ns, waits_until_secured, bootstraps_secured)
         self.freshness.start(engine)
+        if self.audit_trail is not None:
+            self.audit_trail.resume(engine.member_status.last)
         self.changed()
         self._liveness.reconcile(self.clock())
         self.ticker.start()

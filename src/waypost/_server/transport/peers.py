@@ -349,10 +349,11 @@ class Peers:
     def refused(self, error: Invalid) -> None:
         """Handle a peer's rejection of the handshake.
 
-        If the peer reports that this node was removed from the cluster, record and log the message.
+        If the peer reports that this node was removed or has the wrong key, record and log that.
         """
-        if error.field == "removed" and not self.removal:
-            self.removal = error.message
+        if error.field in ("removed", "key") and not self.removal:
+            wrong_key = "The other members do not accept this node's key (keys/node.pem)."
+            self.removal = wrong_key if error.field == "key" else error.message
             log.error("%s Stop this node and erase its data directory.", self.removal)
 
     def _check(self, hello: PeerHello) -> None:

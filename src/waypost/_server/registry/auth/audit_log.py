@@ -12,7 +12,7 @@ Logins, rejected requests and key reads do not pass through the replicated log. 
 them in a separate *access log*, aggregated per identity and minute so that clients cannot flood it.
 """
 
-import json
+import contextlib
 import logging
 import os
 import re
@@ -98,6 +98,14 @@ class _Line(msgspec.Struct, gc=False):
     did: list[dict[str, Any]]
 
 
+class _LineStart(msgspec.Struct, gc=False):
+    time: str
+    revision: Revision = 0
+
+
+_decode_line = msgspec.json.Decoder(_LineStart).decode
+
+
 class AuditTrail:
     """The audit log and the access log of one node."""
 
@@ -107,10 +115,14 @@ class AuditTrail:
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._changes = _LineFiles(Path(data_dir) / FOLDER, _gaps_line)
         self._access_log = _LineFiles(Path(data_dir) / FOLDER / "sightings")
-        self._last: Revision = json.loads(self._changes.last_at_start or "{}").get("revision", 0)
+        self._last: Revision = self._changes.last_at_start
         self._unwritten: list[bytes] = []
         self._seen: dict[tuple[str, str], _AccessRecord] = {}
         self._minute = wall_ms() // 60_000
+
+    def resume(self, last: Revision) -> None:
+        """Record every entry after ``last``, even if a damaged line names a higher revision."""
+        self._last = min(self._last, last)
 
     def applied(self, revision: Revision, applied: Applied) -> None:
         """Record the writes of a log entry that are attributed to a principal."""
@@ -204,7 +216,7 @@ class _LineFiles:
             with path.open("rb") as file:
                 while chunk := file.read(_CHUNK_BYTES) + file.readline():
                     lines = (line for line in chunk.splitlines(True) if _time(line) >= since)
-                    if found := b"".join(lines):
+                    if found := b"".join(filter(_parse, lines)):
                         yield found
 
     def _files(self) -> list[Path]:
@@ -252,17 +264,29 @@ class _LineFiles:
             merged.unlink(missing_ok=True)
         older.unlink()
 
-    def _repair(self) -> bytes:
-        """Truncate a partial line left by a power failure, and return the last complete line."""
+    def _repair(self) -> Revision:
+        """Truncate a partial line left by a power failure, and return the last intact revision."""
         for path in reversed(self._files()):
-            with path.open("r+b") as file:
+            with path.open("rb") as file:
                 start = max(0, file.seek(0, os.SEEK_END) - _LAST_BYTES)
                 file.seek(start)
-                whole, newline, _ = file.read().rpartition(b"\n")
-                file.truncate(start + len(whole + newline))
-            if whole:
-                return whole.rpartition(b"\n")[2]
-        return b""
+                *lines, partial = file.read().split(b"\n")
+                if partial:
+                    with contextlib.suppress(OSError):  # The file system may be read-only.
+                        os.truncate(path, file.tell() - len(partial))
+            for line in reversed(lines):
+                if (parsed := _parse(line)) is not None:
+                    return parsed.revision
+                log.warning("Ignoring a damaged line in %s.", path)
+        return 0
+
+
+def _parse(line: bytes) -> _LineStart | None:
+    """Return the first fields of a line, or None if the line is damaged."""
+    try:
+        return _decode_line(line.decode())
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
 
 
 def _gaps_line(last: bytes) -> bytes:
@@ -274,7 +298,7 @@ def _gaps_line(last: bytes) -> bytes:
 
 def _time(line: bytes) -> str:
     """Extract the timestamp from the start of a line."""
-    return line[len('{"time":"') :].partition(b'"')[0].decode()
+    return line[len('{"time":"') :].partition(b'"')[0].decode(errors="replace")
 
 
 def time_text(unix_ms: int) -> str:

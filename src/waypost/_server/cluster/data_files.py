@@ -1,0 +1,78 @@
+"""Check the names, types and permissions of the files in a data directory before a node uses it.
+
+The module that reads a file checks its content. The faults that are common to all files are found
+here, so that each of them produces one error that names the file and the fix.
+"""
+
+import os
+import stat
+from collections.abc import Iterator
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Final
+
+from waypost._consensus.storage.disk import LOCK_NAME
+from waypost._server.cluster.directory_identity import IDENTITY, unreadable_identity
+from waypost._server.pki.node_keys import KEYS
+from waypost._server.registry.auth.audit_log import FOLDER as AUDIT
+from waypost.errors import CorruptData
+
+_DATA: Final = ("wal-*.log", "snap-*.snap")
+_FILES: Final = (*_DATA, "wal-*.tmp", "snap-*.tmp", "newest-wal-*", f"{IDENTITY}*", LOCK_NAME)
+_FOLDER_FILES: Final = {
+    KEYS: ("*-secret", "staged-*", "node.pem"),
+    AUDIT: ("*.jsonl",),
+    f"{AUDIT}/sightings": ("*.jsonl",),
+}
+
+
+def check_data_files(data_dir: str) -> None:
+    """Check that the files of an existing data directory can be opened.
+
+    Raises:
+        CorruptData: A file has the wrong type or permissions, or the identity file is missing.
+    """
+    root = Path(data_dir)
+    if not root.is_dir():
+        return
+    _check(root, is_folder=True)
+    for path in _matching(root, _FILES):
+        _check(path, is_folder=False)
+    for folder, patterns in _FOLDER_FILES.items():
+        if os.path.lexists(root / folder):
+            _check(root / folder, is_folder=True)
+            for path in _matching(root / folder, patterns):
+                _check(path, is_folder=False)
+    if any(_matching(root, _DATA)) and not (root / IDENTITY).exists():
+        raise unreadable_identity(data_dir, "it is missing")
+
+
+def _matching(folder: Path, patterns: tuple[str, ...]) -> Iterator[Path]:
+    for path in sorted(folder.iterdir()):
+        if any(fnmatch(path.name, pattern) for pattern in patterns):
+            yield path
+
+
+def _check(path: Path, *, is_folder: bool) -> None:
+    try:
+        mode = path.stat().st_mode
+    except FileNotFoundError:
+        if not path.is_symlink():
+            return  # A node that is still running here has deleted the file.
+        mode = 0
+    except OSError:
+        mode = 0
+    if not (stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)):
+        raise CorruptData(
+            f"{path} is not a {'directory' if is_folder else 'regular file'}. Move it away, and "
+            "restore the original from a backup if you have one."
+        )
+    needs = os.R_OK | os.X_OK if is_folder else os.R_OK
+    # A node can serve reads from a read-only file system, which no permission would make writable.
+    if is_folder and not os.statvfs(path).f_flag & os.ST_RDONLY:
+        needs |= os.W_OK
+    if not os.access(path, needs):
+        raise CorruptData(
+            f"The permissions of {path} do not allow this node to use it. Run 'chown "
+            f"{os.geteuid()} {path}' and 'chmod {700 if is_folder else 600} {path}'."
+        )
