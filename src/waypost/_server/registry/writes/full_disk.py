@@ -24,6 +24,7 @@ _ESSENTIAL: Final = (
     commands.ExpireCredentials,
     commands.ReapCheck,
     commands.ReportCheck,
+    commands.ReportSilence,
     commands.RevokeIdentity,
     commands.SetHealth,
     commands.Suspect,
