@@ -49,6 +49,17 @@ async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
     assert {r.instance.id for each in parts for r in each.records} == {i.id for i in instances}
 
 
+async def test_snapshot_of_large_instances_is_split_by_size(world: World) -> None:
+    peer, tags = await world.connect(), tuple(str(n) * 1_000 for n in range(30))
+    for number in range(25):
+        await peer.register("orders", f"o-{number}", tags=tags)
+
+    watching = await watch(peer, "")
+
+    parts = [wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, watching)) for _ in range(2)]
+    assert [(len(each.records), each.more) for each in parts] == [(21, True), (4, False)]
+
+
 async def test_changes_during_a_chunked_snapshot_are_sent_after_it(world: World) -> None:
     peer = await world.connect()
     for part in range(6):

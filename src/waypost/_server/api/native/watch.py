@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -23,6 +23,13 @@ from waypost.model import validate_service
 
 if TYPE_CHECKING:
     from waypost._server.api.native.connection import NativeConnection
+
+SNAPSHOT_PART_BYTES: Final = 1 << 20
+"""The size at which a snapshot frame ends, even if it has room for more records.
+
+A full frame of very large instances would exceed the frame limit of clients. One service could then
+break every watch of all services, such as a site link or a sync.
+"""
 
 
 class NativeWatch:
@@ -70,7 +77,13 @@ class NativeWatch:
         if self._unsent is None:
             return
         revision, left, rows = self._unsent
-        part = list(map(msgspec.Raw, islice(rows, wire.RECORDS_PER_SNAPSHOT_MAX)))
+        part: list[msgspec.Raw] = []
+        size = 0
+        for row in islice(rows, wire.RECORDS_PER_SNAPSHOT_MAX):
+            part.append(msgspec.Raw(row))
+            size += len(row)
+            if size >= SNAPSHOT_PART_BYTES:
+                break
         left -= len(part)
         self._unsent = (revision, left, rows) if left else None
         self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
