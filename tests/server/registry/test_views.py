@@ -98,7 +98,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.shows": lambda v: v.catalog.shows(SECRET) and SECRET,
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),
-    "catalog.checks_on": lambda v: v.catalog.checks_on(SECRET, SECRET),
+    "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,
     "nodes.entries": lambda v: v.catalog.nodes.entries,
     "nodes.spellings": lambda v: v.catalog.nodes.spellings(SECRET),

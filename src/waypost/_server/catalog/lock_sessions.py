@@ -167,6 +167,5 @@ def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:
     The check may belong to the node or to any instance on the node.
     """
     service, check_id = split_check(reference) if catalog.version >= V3 else (None, reference)
-    states = catalog.checks_on(node, check_id)
-    found = next((state for state in states if service in (None, state.service)), None)
+    found = catalog.check_on(node, check_id, lambda name: service in (None, name))
     return found is None or found.status == "critical"

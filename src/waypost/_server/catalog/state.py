@@ -1,6 +1,6 @@
 """The catalog's data and read methods. All modifications go through the ``apply`` module."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
@@ -215,22 +215,25 @@ class Catalog:
         checked = self.checks.instances.get(key_of(record))
         return (record.health, record.why) if checked is None else (checked.declared, checked.why)
 
-    def checks_on(self, node: NodeName, check_id: str) -> list[CheckState]:
-        """Return the checks with this id of a node and then of its instances, ordered by rank."""
-        # The check index may still list an instance that is being removed from the node. Use the
-        # node index to confirm that the instance is still on the node.
-        keys = [
-            key
-            for key in self.checks.owners(node, check_id)
-            if key in self.nodes.with_id(node, key[1])
-        ]
-        keys.sort(key=lambda key: (self.nodes.rank(node, key[0]), key))
-        of_instances = (self.checks.find(key, "", check_id) for key in keys)
-        return list(filter(None, (self.checks.find(("", ""), node, check_id), *of_instances)))
+    def check_on(
+        self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
+    ) -> CheckState | None:
+        """Find a check by id among the checks of a node, and then of its instances by rank.
 
-    def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
-        """Find a check by id among the checks of a node and of its instances."""
-        return next(iter(self.checks_on(node, check_id)), None)
+        ``among`` selects the services to consider. It receives "" for the node's own checks.
+        """
+        of_node = self.checks.find(("", ""), node, check_id)
+        if of_node is not None and (among is None or among("")):
+            return of_node
+        keys = self.checks.owners(node, check_id)
+        services = filter(among, {service for service, _ in keys})
+        ranks = {service: self.nodes.rank(node, service) for service in services}
+        for _, key in sorted((ranks[key[0]], key) for key in keys if key[0] in ranks):
+            # The check index may still list an instance that is being removed from the node. Use
+            # the node index to confirm that the instance is still on the node.
+            if key in self.nodes.with_id(node, key[1]):
+                return self.checks.find(key, "", check_id)
+        return None
 
     def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:
         """Return a service's changes after a revision, or None if some may have been dropped."""

@@ -65,7 +65,7 @@ from waypost._server.api.consul.names import (
 )
 from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.reads.catalog_reader import CatalogReader, check_on
+from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"
@@ -185,12 +185,6 @@ def instance_id(
     if held is None:
         return service_id if is_alone else qualified
     return service_id if _is_same_service(held.instance, service_id, node) else qualified
-
-
-def own_check(catalog: CatalogReader, node: str, check_id: str) -> CheckState | None:
-    """Return the check with this id on a node if the client may change it, or None."""
-    state = check_on(catalog, node, check_id)
-    return state if state is not None and catalog.shows_checks(state.service) else None
 
 
 def displaced(catalog: CatalogReader, node: str, want: WantedService) -> list[Command]:

@@ -23,7 +23,7 @@ from waypost._protocol.commands import (
     Register,
 )
 from waypost._protocol.health_checks import NodeEntry, validate_node
-from waypost._server.api.consul.agent import displaced, instance_id, own_check
+from waypost._server.api.consul.agent import displaced, instance_id
 from waypost._server.api.consul.bodies import (
     CheckForm,
     ServiceForm,
@@ -48,7 +48,7 @@ from waypost._server.api.consul.names import service_of
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
-from waypost._server.registry.reads.catalog_reader import check_on
+from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 from waypost.model import dotted_name
@@ -241,7 +241,7 @@ async def deregister(call: Call) -> BufferedResponse:
     catalog = call.reads.catalog
     commands: list[Command] = []
     if form.checkid and not form.serviceid:
-        held = check_on(catalog, form.node, form.checkid)
+        held = nearest_check(catalog, form.node, form.checkid)
         if held is not None:
             commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
     else:

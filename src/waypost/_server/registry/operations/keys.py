@@ -58,7 +58,7 @@ from waypost._server.catalog.transactions import Transacted, decode_transacted, 
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
-from waypost._server.registry.reads.catalog_reader import check_on
+from waypost._server.registry.reads.catalog_reader import nearest_check
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
@@ -166,10 +166,10 @@ class KeyOperations:
             return check_ids
         await self._node.barrier()
         references: list[str] = []
-        for check_id in check_ids:
+        for check_id in dict.fromkeys(check_ids):
             if check_id == ALIVE:
                 references.append(check_id)
-            elif (state := check_on(self._visible().catalog, node, check_id)) is None:
+            elif (state := nearest_check(self._visible().catalog, node, check_id)) is None:
                 raise Invalid(lost_check(node, check_id).message)
             else:
                 references.append(bound_check(state.service, check_id))

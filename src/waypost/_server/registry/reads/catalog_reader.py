@@ -5,7 +5,7 @@ use nothing else. New catalog data therefore stays hidden from clients until it 
 and to ``FilteredCatalog``.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Protocol
 
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
@@ -127,10 +127,16 @@ class CatalogReader(Protocol):
     def since(self, name: ServiceName, revision: Revision) -> list[Change] | None: ...
     def declared(self, record: Record) -> tuple[Health, str]: ...
     def ttl_ms_of(self, record: Record) -> int: ...
-    def checks_on(self, node: NodeName, check_id: str) -> list[CheckState]: ...
+    def check_on(
+        self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
+    ) -> CheckState | None: ...
 
 
-def check_on(catalog: CatalogReader, node: NodeName, check_id: str) -> CheckState | None:
+def own_check(catalog: CatalogReader, node: NodeName, check_id: str) -> CheckState | None:
+    """Return the check with this id on a node that the client may change, or None."""
+    return catalog.check_on(node, check_id, catalog.shows_checks)
+
+
+def nearest_check(catalog: CatalogReader, node: NodeName, check_id: str) -> CheckState | None:
     """Find a check by its id on a node, preferring a check that the client may change."""
-    states = catalog.checks_on(node, check_id)
-    return min(states, key=lambda state: not catalog.shows_checks(state.service), default=None)
+    return own_check(catalog, node, check_id) or catalog.check_on(node, check_id)

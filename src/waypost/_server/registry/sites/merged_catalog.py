@@ -109,8 +109,10 @@ class MergedCatalog:
     def ttl_ms_of(self, record: Record) -> int:
         return self._here().ttl_ms_of(record)
 
-    def checks_on(self, node: NodeName, check_id: str) -> list[CheckState]:
-        return self._here().checks_on(node, check_id)
+    def check_on(
+        self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
+    ) -> CheckState | None:
+        return self._here().check_on(node, check_id, among)
 
 
 class _MergedHistory:

@@ -14,7 +14,7 @@ from functools import partial
 from msgspec import structs
 
 from waypost._protocol import wire
-from waypost._protocol.commands import CloseLockSession, DropCheck, FireEvent, ReadKey
+from waypost._protocol.commands import CloseLockSession, DropNode, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import AuthMode, Identity
 from waypost._server.catalog.permissions import denied, may, may_request
@@ -115,7 +115,9 @@ class FilteredCatalog:
         return self._whole.granted_as(name)
 
     def shows_checks(self, name: ServiceName) -> bool:
-        return may(self.identity, DropCheck(name, "", "", ""))
+        if not name:
+            return may(self.identity, DropNode(""))
+        return may_request(self.identity, wire.CHECKS, name)
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` if the identity may not resolve a service."""
@@ -154,9 +156,14 @@ class FilteredCatalog:
         self.require(record.instance.service)
         return self._whole.ttl_ms_of(record)
 
-    def checks_on(self, node: NodeName, check_id: str) -> list[CheckState]:
-        states = self._whole.checks_on(node, check_id)
-        return list(self.checks.shown(s for s in states if not s.service or self.shows(s.service)))
+    def check_on(
+        self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
+    ) -> CheckState | None:
+        def is_wanted(name: ServiceName) -> bool:
+            return (among is None or among(name)) and (not name or self.shows(name))
+
+        state = self._whole.check_on(node, check_id, is_wanted)
+        return None if state is None else self.checks.shown([state])[0]
 
 
 class _FilteredServices:
