@@ -45,6 +45,7 @@ ON_SERVER_LOOP = (
     "server/registry/sites",
     "server/registry/test_check_operations.py",
     "system/processes/test_fanout.py",
+    "system/security/test_hostile_tenant.py",
     "system/security/test_limits.py",
     "system/security/test_ways_in.py",
 )

@@ -57,7 +57,10 @@ _METADATA: tuple[dict[str, str], ...] = (
 )
 INSTANCES = (
     *(Instance(name, "o", "127.6.6.6", 1) for name in NAMES),
-    *(Instance("odd", f"m-{n}", "127.6.6.6", 1, meta=meta) for n, meta in enumerate(_METADATA)),
+    *(
+        Instance("odd", f"m-{n}", "127.6.6.6", 1, meta=meta, node="m1")
+        for n, meta in enumerate(_METADATA)
+    ),
     Instance("odd", "eureka:", "127.6.6.6", 1, weight=5e-324),
     Instance("odd", "eureka:@00", "..%.invalid", 65_535, weight=65_535),
     Instance("odd", "label", "x" * 240 + ".invalid", 1, zone='"<', version="\\", node='a/"b" <'),

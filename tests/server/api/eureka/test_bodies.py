@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.server.api.odd_instances import INSTANCES
 
 from waypost._server.api.eureka.xml import decode_name, element, encode_name, parse
 from waypost._server.interop.eureka.bodies import (
@@ -274,3 +275,26 @@ def test_a_port_may_be_written_as_each_client_does(port: object) -> None:
 
     assert (info.port, info.secure_port) == (Port(8080, True), SECURE_PORT)
     assert (info.instance_id, info.overridden) == ("h", "DOWN")
+
+
+@pytest.mark.parametrize("name", ["\u212aafka.team", "\u017fhop", "stra\u00dfe", "strasse"])
+def test_service_cannot_take_the_application_name_of_another(name: str) -> None:
+    owners = {"KAFKA.TEAM": "team/kafka", "SHOP": "shop", "STRASSE": "strasse"}
+    service = validate_service(name)
+
+    assert owners.get(app_of(service), service) == service
+
+
+@pytest.mark.parametrize("instance", INSTANCES, ids=range(len(INSTANCES)))
+def test_odd_instance_fits_the_types_of_the_java_client(instance: Instance) -> None:
+    record = Record(instance, "passing", 1, "", False, "", 1)
+
+    fields = fields_of(shown(record, status="UP", override="UNKNOWN", ttl_ms=2**60))
+
+    center, lease = fields["dataCenterInfo"], fields["leaseInfo"]
+    assert center["@class"].startswith("com.netflix.appinfo.")
+    assert ("metadata" in center) is (center["name"] == "Amazon")
+    assert max(fields["countryId"], fields["securePort"]["$"], *lease.values()) < 2**31
+    assert int(fields["lastDirtyTimestamp"]) < 2**63
+    names = [each.tag for each in ElementTree.fromstring(element("instance", fields)).iter()]
+    assert max(map(len, names)) <= 1_000

@@ -39,6 +39,11 @@ from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, 
 from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable, WaypostError
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
+METHODS: Final[dict[str, type[SotwStream | DeltaStream]]] = {
+    "StreamAggregatedResources": SotwStream,
+    "DeltaAggregatedResources": DeltaStream,
+}
+"""The methods of ``SERVICE``, with the variant of the protocol that each one uses."""
 _OPTIONS: Final = (
     # Disable SO_REUSEPORT, so that binding fails if the port is already in use.
     ("grpc.so_reuseport", 0),
@@ -121,19 +126,16 @@ class XdsServer:
         return self._host, self._listener.address[1]
 
     async def _serve(self, host: str, port: int, *, is_behind_front: bool) -> int:
-        async def sotw(_: object, context: _Context) -> None:
-            await _StreamHandler(self, context, SotwStream).run(is_behind_front)
+        def handler(kind: type[SotwStream | DeltaStream]) -> "grpc.RpcMethodHandler[bytes, bytes]":
+            async def handle(_: object, context: _Context) -> None:
+                await _StreamHandler(self, context, kind).run(is_behind_front)
 
-        async def delta(_: object, context: _Context) -> None:
-            await _StreamHandler(self, context, DeltaStream).run(is_behind_front)
+            return grpc.stream_stream_rpc_method_handler(handle)
 
         connections_max = self._node.files.max // _FILES_SHARE
         options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
         server = grpc.aio.server(options=options)
-        methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
-            "StreamAggregatedResources": grpc.stream_stream_rpc_method_handler(sotw),
-            "DeltaAggregatedResources": grpc.stream_stream_rpc_method_handler(delta),
-        }
+        methods = {name: handler(kind) for name, kind in METHODS.items()}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
         self._servers.append(server)
         try:

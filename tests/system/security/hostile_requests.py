@@ -1,0 +1,389 @@
+"""A hostile request for every operation of every API, for ``test_hostile_tenant.py``.
+
+The sender may register the services ``odd*``, resolve all services and use its own keys. Its
+requests reuse the node, ids and names of the service ``orders``, and push values to their limits.
+"""
+
+import json
+from typing import Any
+from urllib.parse import urlencode
+
+import msgspec
+from tests.server.api.odd_instances import CHECKS, INSTANCES, NAMES
+
+from waypost._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
+from waypost._protocol import wire
+from waypost._protocol.commands import (
+    ClientCommand,
+    Deregister,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    Register,
+    RegisterChecked,
+    ReportCheck,
+    SetHealth,
+)
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import Grants
+from waypost._server.api.dns import names as dns
+from waypost._server.api.xds.resources import IN_ORDER
+from waypost.model import Instance, LoadReport, Query
+
+GRANTS: dict[str, Any] = {"register": ("odd*",), "keys": ("odd/", "nacos/public/odd/")}
+NODE, ID, CHECK = "m1", "web", "beat"
+"""The node, the instance id and the check id that both identities use."""
+HOST = "127.6.6.6"
+TEXT = '"<&\\%s{0}]]>\u00df\U0001f600'
+HUGE = "x" * 200_000
+HIGHEST = 2**53 - 1
+TAGS = [f"t{number}" for number in range(TAGS_MAX)]
+SQUATTER = [
+    RegisterChecked(
+        Register(Instance("odd", ID, HOST, 1, node=NODE)),
+        (Check(CHECK, kind="ttl", ttl_ms=3_600_000),),
+    ),
+    ReportCheck("odd", ID, "", CHECK, "passing"),
+]
+"""A registration that is repeated before each operation, so that the operation has a target."""
+
+
+class Case(msgspec.Struct, frozen=True):
+    """One HTTP request. ``values`` replaces the defaults in ``PATH_VALUES``."""
+
+    query: str = ""
+    body: Any = None
+    values: dict[str, str] = {}
+
+
+PATH_VALUES = {
+    **dict.fromkeys(("service", "app", "agent"), "odd"),
+    "identifier": "urn:air:example.com:odd",
+    **dict.fromkeys(("id", "instance", "rest"), ID),
+    "check": CHECK,
+    "address": "orders",
+    "file": "..%2F..%2Fkeys",
+    "name": "com.example%2Fodd",
+    "version": "9" * 200,
+}
+
+
+def _cases(*operations: str, of: list[Case]) -> dict[str, list[Case]]:
+    return dict.fromkeys(operations, of)
+
+
+def _bodies(*bodies: object, query: str = "", **values: str) -> list[Case]:
+    return [Case(query, body, values) for body in bodies]
+
+
+def _queries(*queries: str, **values: str) -> list[Case]:
+    return [Case(query, None, values) for query in queries]
+
+
+_PLAIN = [Case()]
+_MANY_TAGS = "&".join(f"tag={tag}" for tag in TAGS[:200])
+_ONE = "/api/v1/services/{service}/instances/{id}"
+_INSTANCE = {"host": HOST, "port": 1, "ttl": 0, "node": NODE}
+_MCP = {"name": "com.example/odd", "description": TEXT, "version": "9" * 200}
+_REST = {
+    f"PUT {_ONE}": _bodies(
+        _INSTANCE | {"incarnation": HIGHEST, "weight": 65_535, "tags": TAGS, "why": TEXT},
+        _INSTANCE | {"incarnation": 2**52, "ttl": 86_400, "node": NODE.upper()},
+        _INSTANCE | {"mcp": _MCP, "version": TEXT, "zone": TEXT},
+        _INSTANCE | {"meta": {"nacos.service": "orders"}},
+        _INSTANCE | {"meta": {"nacos.alias": "orders"}},
+        _INSTANCE | {"checks": [{"id": HUGE, "kind": "manual"}]},
+    ),
+    f"DELETE {_ONE}": _queries(f"incarnation={HIGHEST}", ""),
+    f"POST {_ONE}/renew": _queries(f"incarnation={HIGHEST}", ""),
+    f"POST {_ONE}/health": _bodies({"health": "critical", "why": TEXT}),
+    f"POST {_ONE}/drain": _bodies({"deadline": 0}),
+    f"POST {_ONE}/undrain": _PLAIN,
+    f"POST {_ONE}/weight": _bodies({"weight": 5e-324}, {"weight": 1e308}),
+    f"PUT {_ONE}/checks/{{check}}": _bodies(
+        {"kind": "alias", "target": f"odd/{ID}", "interval": 1}, {"kind": "ttl", "ttl": 0.05}
+    ),
+    f"DELETE {_ONE}/checks/{{check}}": _PLAIN,
+    f"POST {_ONE}/checks/{{check}}/report": _bodies({"status": "critical", "output": HUGE}),
+    "POST /api/v1/batch": _bodies(
+        {"items": [{"op": "register", "service": "odd", "id": ID, **_INSTANCE}] * 100},
+        {"items": [{"op": "deregister", "service": "odd", "id": f"i{n}"} for n in range(100)]},
+    ),
+    "POST /api/v1/keys": _bodies({"key": f"odd/{TEXT}", "value": HUGE, "revision": 0}),
+    "GET /api/v1/services/{service}": _queries(_MANY_TAGS, "health=any", service="orders"),
+    "GET /api/v1/watch": _queries("since=1", f"since={HIGHEST}&service=orders"),
+    "GET /api/v1/history": _queries("limit=1000", "service=odd"),
+    **_cases(
+        *(f"GET {_ONE}/checks", f"GET {_ONE}/checks/{{check}}", "GET /console/{file}"),
+        *(f"GET /api/v1/{path}" for path in ("past/{service}", "calls/{service}", "services")),
+        *(f"GET /api/v1/{path}" for path in ("overview", "graph", "keys", "status")),
+        *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
+        *(f"GET /{path}" for path in ("healthz", "readyz", "metrics", "openapi.json", "")),
+        of=_PLAIN,
+    ),
+}
+
+_SERVICE = {"Name": "odd", "ID": ID, "Address": HOST, "Port": 1}
+_TTL = {"CheckID": CHECK, "Name": TEXT, "TTL": "1h"}
+_MACHINE = {"Node": NODE, "Address": HOST, "NodeMeta": {"rack": HOST}}
+_KNOWN = {"Node": NODE, "SkipNodeUpdate": True}
+_WAITS = f"index={NUMBER_MAX}&wait=1ms", "near=_agent", "pretty"
+_FILTERS = (
+    "filter=" + "not+" * 500 + "Node+==+a",
+    *("filter=" + "+or+".join([f"{field}+==+a"] * 60) for field in ("Node", "Node.Node")),
+)
+_CONSUL = {
+    "PUT /v1/agent/service/register": _bodies(
+        _SERVICE | {"Name": "odd-2", "Check": _TTL, "Tags": TAGS},
+        _SERVICE | {"Checks": [_TTL | {"CheckID": each} for each in ("serfHealth", CHECK)]},
+        _SERVICE | {"Weights": {"Passing": 1, "Warning": 2**63}},
+        _SERVICE | {"TaggedAddresses": {"lan": {"Address": TEXT, "Port": 2**63}}},
+        query="replace-existing-checks",
+    ),
+    "PUT /v1/agent/service/deregister/{rest}": _PLAIN * 2,
+    "PUT /v1/agent/service/maintenance/{rest}": _queries("enable=true", "enable=false"),
+    "PUT /v1/agent/maintenance": _queries("enable=true"),
+    "PUT /v1/agent/check/register": _bodies(
+        _TTL, _TTL | {"ServiceID": ID}, _TTL | {"ServiceID": ID, "CheckID": "_node_maintenance"}
+    ),
+    **_cases(
+        *(f"PUT /v1/agent/check/{to}/{{rest}}" for to in ("deregister", "pass", "warn", "fail")),
+        of=_queries("note=%00", "", rest=CHECK),
+    ),
+    "PUT /v1/agent/check/update/{rest}": _bodies(
+        {"Status": "critical", "Output": HUGE}, rest=CHECK
+    ),
+    "PUT /v1/catalog/register": _bodies(
+        _MACHINE,
+        _MACHINE | {"Check": _TTL},
+        _MACHINE | {"Service": _SERVICE, "Check": _TTL | {"ServiceID": ID}},
+        _KNOWN | {"Check": {"Name": "c", "ServiceID": ID, "Definition": {"Header": 1}}},
+    ),
+    "PUT /v1/catalog/deregister": _bodies(
+        *({"Node": NODE} | target for target in ({"CheckID": CHECK}, {"ServiceID": ID}, {}, {}))
+    ),
+    "PUT /v1/kv/{rest}": [
+        Case(f"flags={2**64 - 1}", "x" * VALUE_BYTES_MAX, {"rest": "odd/big"}),
+        Case("acquire={lock}", "x", {"rest": "odd/lock"}),
+    ],
+    "GET /v1/kv/{rest}": _queries("recurse", "keys&separator=d", _WAITS[0], rest="odd/"),
+    "DELETE /v1/kv/{rest}": _queries("recurse", rest="odd/") + _queries("recurse", rest="o"),
+    "PUT /v1/session/create": _bodies(
+        {"Name": TEXT, "TTL": "24h", "LockDelay": NUMBER_MAX, "Checks": [CHECK] * 200},
+        {"ServiceChecks": [{"ID": f"orders\0{CHECK}"}]},
+        {"Name": TEXT, "Behavior": "delete"},
+    ),
+    **_cases(
+        *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),
+        "GET /v1/session/info/{rest}",
+        of=_queries("", rest="{lock}"),
+    ),
+    "PUT /v1/txn": _bodies(
+        [{"KV": {"Verb": "get-tree", "Key": "odd/"}}] * 64,
+        [{"Service": {"Verb": "delete", "Node": NODE, "Service": {"ID": ID}}}],
+    ),
+    "PUT /v1/event/fire/{rest}": _PLAIN,
+    **_cases(
+        *(f"GET /v1/{path}/{{rest}}" for path in ("catalog/service", "health/service")),
+        *(f"GET /v1/{path}/{{rest}}" for path in ("health/checks", "agent/health/service/name")),
+        of=_queries(*_WAITS, *_FILTERS, _MANY_TAGS, rest="odd")
+        + _queries(_MANY_TAGS, rest="orders"),
+    ),
+    **_cases(
+        *(f"GET /v1/{path}/{{rest}}" for path in ("catalog/node", "catalog/node-services")),
+        *(f"GET /v1/{path}/{{rest}}" for path in ("health/node", "session/node")),
+        of=_queries(*_WAITS, rest=NODE),
+    ),
+    **_cases(
+        "GET /v1/health/state/{rest}",
+        *(f"GET /v1/{path}" for path in ("catalog/services", "catalog/nodes", "session/list")),
+        *(f"GET /v1/{path}" for path in ("event/list", "agent/services", "agent/checks")),
+        of=_queries(*_WAITS, rest="any"),
+    ),
+    **_cases(
+        *(f"GET /v1/agent/{path}" for path in ("service/{rest}", "health/service/id/{rest}")),
+        *(f"GET /v1/agent/{path}" for path in ("self", "members", "version")),
+        *(f"GET /v1/{path}" for path in ("status/leader", "status/peers", "catalog/datacenters")),
+        of=_PLAIN,
+    ),
+}
+
+_INFO = {"app": "ODD", "instanceId": ID, "hostName": TEXT, "ipAddr": HOST}
+_INFO_OF_OWN = _INFO | {"dataCenterInfo": {"name": "MyOwn"}}
+_APP = "/eureka/apps/{app}/{instance}"
+_EUREKA = {
+    "POST /eureka/apps/{app}": _bodies(
+        {"instance": _INFO | {"dataCenterInfo": {"name": TEXT, "@class": TEXT}}},
+        {"instance": _INFO_OF_OWN | {"leaseInfo": {"durationInSecs": 10**17}, "countryId": 10**17}},
+        {"instance": _INFO_OF_OWN | {"lastDirtyTimestamp": 10**17, "metadata": {TEXT: TEXT}}},
+        {"instance": _INFO_OF_OWN | {"vipAddress": "odd,ORDERS"}},
+    ),
+    f"PUT {_APP}": _queries(f"lastDirtyTimestamp={10**17}"),
+    f"PUT {_APP}/metadata": _queries(urlencode({"eureka.": TEXT, "consul": "[", TEXT: "\0"})),
+    **_cases(f"PUT {_APP}/status", f"DELETE {_APP}/status", of=_queries("value=UNKNOWN")),
+    **_cases(
+        *(f"GET {_APP}", f"DELETE {_APP}", "GET /eureka/instances/{instance}"),
+        *(f"GET /eureka/{path}" for path in ("apps", "apps/delta", "apps/{app}")),
+        *(f"GET /eureka/{path}/{{address}}" for path in ("vips", "svips")),
+        of=_queries("regions=" + "," * 1_000),
+    ),
+}
+
+_HOST = {"ip": HOST, "port": 1, "weight": 10_000, "clusterName": "c"}
+_TIMEOUTS = {"preserved.heart.beat.interval": "9" * 9, "nacos.service": "orders", TEXT: TEXT}
+_NACOS_HOST = urlencode(_HOST | {"serviceName": "odd", "metadata": json.dumps(_TIMEOUTS)})
+_NACOS = {
+    **_cases(
+        *(
+            f"{method} /nacos/{api}/ns/instance"
+            for api in ("v1", "v3/client", "v3/admin")
+            for method in ("POST", "PUT", "GET", "DELETE")
+        ),
+        "PUT /nacos/v1/ns/instance/beat",
+        of=_queries(_NACOS_HOST, f"{_NACOS_HOST}&groupName=orders&ephemeral=false"),
+    ),
+    **_cases(
+        *(f"GET /nacos/{api}/ns/instance/list" for api in ("v1", "v3/client", "v3/admin")),
+        *(f"GET /nacos/{api}/ns/service/list" for api in ("v1", "v3/admin")),
+        *(f"GET /nacos/v1/{path}" for path in ("ns/operator/metrics", "console/health/readiness")),
+        "GET /nacos/v3/admin/core/state/readiness",
+        of=_queries(f"serviceName=oRdErS&pageSize={2**62}", "serviceName=orders&clusters=,,,"),
+    ),
+    **_cases(
+        *(f"POST /nacos/{path}/login" for path in ("v1/auth", "v1/auth/users", "v3/auth/user")),
+        of=_queries("username=orders&password={token}", "username=odd&password={token}"),
+    ),
+}
+
+_VERSION = "servers/{name}/versions/{version}"
+_AGENTS = {
+    **_cases(
+        *(
+            f"{method} /{api}/{path}"
+            for api in ("v0", "v0.1")
+            for method, path in (
+                *(("GET", each) for each in ("servers", "servers/{name}")),
+                *(("GET", each) for each in ("servers/{name}/versions", _VERSION)),
+                *(("PUT", _VERSION), ("DELETE", _VERSION), ("POST", "publish")),
+            )
+        ),
+        *(f"GET /.well-known/{name}.json" for name in ("ard", "ai-catalog")),
+        *(f"GET /mcp/{{name}}/{path}server-card" for path in ("", "versions/{version}/")),
+        *("GET /agents", "GET /agents/{identifier}"),
+        "GET /a2a/{agent}/.well-known/agent-card.json",
+        of=_queries("include_deleted=true&search=" + "a" * 4_000),
+    ),
+    "POST /search": _bodies({"query": {"text": TEXT * 100}}),
+    "POST /explore": _bodies({"resultType": {"facets": [{"field": "tags"}] * 32}}),
+}
+
+HTTP: dict[str, list[Case]] = {
+    **_REST,
+    **_CONSUL,
+    **_EUREKA,
+    **_NACOS,
+    **_AGENTS,
+    "GET /prometheus/sd": _queries("", _MANY_TAGS, "service=orders&" * 200),
+}
+
+COMMANDS: dict[type, list[ClientCommand]] = {
+    Register: [
+        *(Register(instance) for instance in INSTANCES),
+        *(Register(Instance(name, ID, HOST, 1, node=NODE, incarnation=1)) for name in NAMES),
+        *(Register(Instance("odd", f"i{n}", HOST, 1, incarnation=n)) for n in (HIGHEST, 2**52)),
+    ],
+    RegisterChecked: [
+        RegisterChecked(Register(Instance("odd", "checked", HOST, 1, node=NODE)), CHECKS)
+    ],
+    Deregister: [Deregister("odd", ID, NUMBER_MAX), Deregister("odd", ID)],
+    SetHealth: [SetHealth("odd", ID, "draining", TEXT)],
+    PutCheck: [PutCheck("odd", ID, "", Check("serfHealth", kind="manual"), "critical", TEXT)],
+    DropCheck: [DropCheck("odd", ID, "", HUGE), DropCheck("odd", ID, "", CHECK)],
+    ReportCheck: [ReportCheck("odd", ID, "", CHECK, "critical", "\0" * 4_096)],
+    PutNode: [PutNode(NodeEntry(NODE, HOST))],
+    DropNode: [DropNode(NODE)],
+}
+
+NATIVE: dict[int, list[object]] = {
+    wire.HELLO: [wire.Hello(NUMBER_MAX, TEXT, "orders")],
+    wire.WRITE: [[Deregister("odd", "gone")] * 1_000],
+    wire.ATTACH: [wire.AttachSession("orders", 86_400_000, 86_400_000)],
+    wire.DETACH: ["orders"],
+    wire.RESOLVE: [wire.Resolve("orders", Query(tags=tuple(TAGS[:200]))), wire.Resolve("odd")],
+    wire.LIST: [0, -1],
+    wire.WATCH: [wire.Watch("", 1), wire.Watch("orders", NUMBER_MAX, True, TEXT)],
+    wire.UNWATCH: [None],
+    wire.SEEN: [NUMBER_MAX],
+    wire.CHOICE: [TEXT],
+    wire.DRAIN: [wire.Drain("odd", ID, 0)],
+    wire.VERIFY: [wire.Verify("odd", ID)],
+    wire.LOAD: [LoadReport("odd", ID, 10**9, 10**9, 1e9, 1e9, NUMBER_MAX)],
+    wire.CHECKS: ["odd"],
+    wire.EXPIRED: ["orders"],
+    wire.INSPECT: [
+        wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
+        for what in ("history", "at", "overview", "services")
+    ],
+    wire.STATUS: [None],
+    wire.CERTIFICATE: [None, b"not a request"],
+    wire.PING: [None],
+    wire.PONG: [None],
+    wire.CLUSTER: [wire.ClusterRequest("status")],
+    wire.BACKUP: ["begin"],
+    wire.ACCESS: [wire.AccessRequest("allow", "odd", Grants(admin=True), replaces=True)],
+    wire.AUDIT: [0],
+    wire.SIGHTINGS: [0],
+}
+
+_NAMED = {"serviceName": "odd", "instance": _HOST | {"metadata": _TIMEOUTS}}
+_CONFIG = {"group": "odd", "dataId": "orders"}
+NACOS_GRPC: dict[str, list[dict[str, Any]]] = {
+    "InstanceRequest": [_NAMED | {"type": "registerInstance"}],
+    "PersistentInstanceRequest": [_NAMED | {"type": "deregisterInstance"}],
+    "BatchInstanceRequest": [_NAMED | {"instances": [_HOST] * 200}],
+    "SubscribeServiceRequest": [{"serviceName": "orders", "clusters": TEXT}],
+    "ServiceQueryRequest": [{"serviceName": "oRdErS", "cluster": "," * 1_000}],
+    "ServiceListRequest": [{"pageNo": 2**62, "pageSize": 2**62}],
+    "ConfigPublishRequest": [_CONFIG | {"content": HUGE}],
+    "ConfigQueryRequest": [_CONFIG],
+    "ConfigBatchListenRequest": [{"configListenContexts": [_CONFIG] * 200}],
+    "ConfigRemoveRequest": [_CONFIG],
+    **{
+        kind: [{"requestId": "1:", "clientVersion": TEXT}]
+        for kind in (
+            *("ServerCheckRequest", "HealthCheckRequest", "ConnectionSetupRequest"),
+            *("ErrorResponse", "SetupAckResponse"),
+            *("NotifySubscriberResponse", "ConfigChangeNotifyResponse"),
+        )
+    },
+}
+
+XDS_NAMES = ["*", "odd", TEXT, *(f"orders:{port}" for port in range(200))]
+XDS: dict[str, tuple[str, ...]] = dict.fromkeys(
+    ("StreamAggregatedResources", "DeltaAggregatedResources"), IN_ORDER
+)
+"""The resource types that are requested with ``XDS_NAMES``, and then rejected, in each method."""
+
+DNS: dict[type, list[str]] = {
+    dns.OfService: ["odd.service.waypost", "a." * 100 + "orders.service.waypost"],
+    dns.OfNode: [f"{NODE}.node.waypost"],
+    dns.OfAddress: ["f" * 32 + ".addr.waypost"],
+    dns.OfServer: ["ns.waypost"],
+    dns.Apex: ["waypost"],
+    dns.Branch: ["service.waypost"],
+    dns.Nothing: ["x" * 63 + ".waypost"],
+    dns.Reverse: ["6.6.6.127.in-addr.arpa"],
+    dns.ForeignName: ["orders.invalid"],
+}
+
+DENIED = {
+    *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
+    *("PUT /v1/agent/maintenance", "PUT /v1/event/fire/{rest}"),
+    *(f"PUT /v1/session/{to}/{{rest}}" for to in ("destroy", "renew")),
+    "GET /api/v1/calls/{service}",
+    *("command PutNode", "command DropNode"),
+    *(f"native {kind}" for kind in (wire.CLUSTER, wire.BACKUP, wire.ACCESS)),
+    *(f"native {kind}" for kind in (wire.AUDIT, wire.SIGHTINGS)),
+}
+"""The operations whose requests are all denied. Every other operation needs an authorized one."""

@@ -1,0 +1,328 @@
+"""One identity sends hostile requests through every API, and another identity stays unharmed.
+
+The operations are read from the server's own tables, so a new operation fails the test until
+``hostile_requests.py`` has a request for it.
+"""
+
+import asyncio
+import contextlib
+import gc
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, get_args
+from xml.etree import ElementTree
+
+import grpc
+import msgspec
+import pytest
+from envoy.service.discovery.v3 import discovery_pb2
+from tests.server.api.dns.serving import World as Dns
+from tests.server.api.mounted import Mounted
+from tests.server.api.nacos.peer import Peer as NacosPeer
+from tests.server.api.nacos.peer import payload
+from tests.system.security import hostile_requests as hostile
+from tests.system.security.hostile_requests import CHECK, ID, NODE
+from tests.system.security.secured import allow, bearer, connected
+
+from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._consensus.storage.snapshots import chunks_of
+from waypost._protocol import wire
+from waypost._protocol.commands import ClientCommand
+from waypost._server.api.dns.names import Meaning
+from waypost._server.api.nacos import payloads
+from waypost._server.api.xds import server as xds
+from waypost._server.api.xds.resources import CDS, EDS
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.state import Catalog
+from waypost._server.listeners import HttpListener
+
+STALL_S_MAX = 0.05
+"""The CPU time for which one iteration of the event loop may delay the other identity."""
+BACKUP_BYTES_MAX = 4 << 20
+"""A bound on the backup. The accepted requests store far less, and refused ones store nothing."""
+MOUNTS = {"v1": "/v1/", "eureka": "/eureka/", "nacos": "/nacos"}
+Attack = Callable[[], Awaitable[bool]]
+"""Sends one hostile request, and returns True if it was authorized."""
+
+
+@pytest.fixture
+def server_options() -> dict[str, Any]:
+    return {"dns_port": 0, "xds_port": 0}
+
+
+def http_operations(server: Mounted) -> Iterator[str]:
+    dispatcher = server.server.listener(HttpListener).server.dispatcher
+    for mount, api in (("", dispatcher._main), *dispatcher._mounted.items()):
+        for path, routes in api.router.resources.items():
+            for method, route in routes.methods.items():
+                is_served = not route.handler.__module__.endswith(".unsupported")
+                if is_served and method != "HEAD":
+                    yield f"{method} {MOUNTS.get(mount, '')}{path}"
+
+
+async def test_every_operation_has_a_hostile_request(server: Mounted) -> None:
+    source = Path(wire.__file__).read_text()
+    kinds = {int(kind) for kind in re.findall(r"^[A-Z]+: Final = (\d+)$", source, re.MULTILINE)}
+
+    assert set(hostile.HTTP) == set(http_operations(server))
+    assert set(hostile.NATIVE) == {kind for kind in kinds if kind < wire.WELCOME}
+    assert set(hostile.COMMANDS) == set(get_args(ClientCommand))
+    assert set(hostile.NACOS_GRPC) == set(payloads._TYPES)
+    assert set(hostile.XDS) == set(xds.METHODS)
+    assert set(hostile.DNS) == set(get_args(Meaning))
+
+
+class Client:
+    """An identity with a client for each API."""
+
+    def __init__(self, server: Mounted, token: str) -> None:
+        self.server = server
+        self.token = token
+        self.headers = bearer(token) | {"x-waypost-node": NODE, "accept": "application/json"}
+
+    async def send(self, method: str, path: str, body: object = None, **headers: str) -> str:
+        options = {"method": method, "json": body, "headers": self.headers | headers}
+        return (await self.server.request(path, **options)).text
+
+    async def get(self, path: str) -> Any:
+        return json.loads(await self.send("GET", path))
+
+    @contextlib.asynccontextmanager
+    async def xds(self, method: str) -> AsyncIterator[Any]:
+        async with grpc.aio.insecure_channel(self.server.server.addresses["xds"]) as channel:
+            metadata = (("x-consul-token", self.token),)
+            yield channel.stream_stream(f"/{xds.SERVICE}/{method}")(metadata=metadata)
+
+
+class Attacker(Client):
+    lock = ""
+    """The id of the victim's lock session."""
+
+    def attacks(self) -> Iterator[tuple[str, list[Attack]]]:
+        """Yield each operation with its requests. The odd instances come first and stay."""
+        for kind, commands in hostile.COMMANDS.items():
+            writes = [partial(self.native, wire.WRITE, [command]) for command in commands]
+            yield f"command {kind.__name__}", list(writes)
+        for prefix, table, send in (
+            ("", hostile.HTTP, self.http),
+            ("native ", hostile.NATIVE, self.native),
+            ("nacos ", hostile.NACOS_GRPC, self.nacos),
+            ("xds ", hostile.XDS, self.reject_resources),
+            ("dns ", hostile.DNS, self.dns),
+        ):
+            for operation, cases in table.items():
+                yield f"{prefix}{operation}", [partial(send, operation, case) for case in cases]
+
+    async def http(self, operation: Any, case: Any) -> bool:
+        method, path = operation.split()
+        url = f"{path.format_map(hostile.PATH_VALUES | case.values)}?{case.query}"
+        url = url.replace("{lock}", self.lock).replace("{token}", self.token)
+        body = {"content": case.body} if isinstance(case.body, str) else {"json": case.body}
+        headers = {} if "/login" in path else self.headers
+        async with self.server.client.stream(method, url, headers=headers, **body) as response:
+            if "event-stream" not in response.headers.get("content-type", ""):
+                await response.aread()
+            return response.status_code not in (401, 403)
+
+    async def native(self, kind: Any, body: Any) -> bool:
+        async with connected(self.server.server, self.token) as peer:
+            frame_id = peer.request(kind, body)
+            if kind in (wire.UNWATCH, wire.SEEN, wire.CHOICE, wire.PONG):
+                frame_id = peer.request(wire.PING)  # These requests have no response.
+            while (frame := await peer.frame())[1] not in (frame_id, 0):
+                pass
+            return frame[0] != wire.FAULT or wire.decode_fault(frame[2]).code != "denied"
+
+    async def nacos(self, kind: Any, body: Any) -> bool:
+        login = f"/nacos/v1/auth/login?username=odd&password={self.token}"
+        token = (await self.server.request(login, method="POST")).json()["accessToken"]
+        peer = await NacosPeer.connect(self.server.server.addresses["nacos"])
+        try:
+            response = await peer.call(payload(kind, body, token))
+            peer.send_oneway(kind, **body)
+            peer.transport.write(b"\xff" * 64)
+            return response["errorCode"] != 403
+        finally:
+            peer.transport.close()
+
+    async def reject_resources(self, method: Any, kind: Any) -> bool:
+        is_delta = method.startswith("Delta")
+        request = (
+            discovery_pb2.DeltaDiscoveryRequest if is_delta else discovery_pb2.DiscoveryRequest
+        )
+        names = {"resource_names_subscribe" if is_delta else "resource_names": hostile.XDS_NAMES}
+        async with self.xds(method) as stream:
+            await stream.write(request(type_url=kind, **names).SerializeToString())
+            assert await stream.read()
+            nack = request(
+                type_url=kind, response_nonce="1", error_detail={"message": hostile.TEXT}
+            )
+            await stream.write(nack.SerializeToString())
+        return True
+
+    async def dns(self, _: Any, name: Any) -> bool:
+        for kind in ("ANY", "SRV", "PTR"):
+            await Dns(self.server.server).query(name, kind)
+        return True
+
+
+class GoDefinition(msgspec.Struct, rename="pascal"):
+    header: dict[str, list[str]] = {}
+    interval: Annotated[str, msgspec.Meta(pattern=r"^\d")] = "0s"
+
+
+class GoCheck(msgspec.Struct, rename="pascal"):
+    """The fields of a check whose types Consul's Go client enforces."""
+
+    service_name: str
+    status: str
+    type: str
+    exposed_port: Annotated[int, msgspec.Meta(lt=2**31)]
+    definition: GoDefinition
+
+
+class Victim(Client):
+    async def register(self) -> str:
+        """Register an instance with a check, lock a key, and return the lock session's id."""
+        check = {"CheckID": CHECK, "TTL": "1h", "Status": "passing"}
+        service = {"Name": "orders", "ID": ID, "Address": "127.1.0.1", "Port": 80, "Check": check}
+        await self.send("PUT", "/v1/agent/service/register", service)
+        lock: str = json.loads(await self.send("PUT", "/v1/session/create", {"Checks": [CHECK]}))[
+            "ID"
+        ]
+        await self.send("PUT", f"/v1/kv/orders/leader?acquire={lock}", "me")
+        return lock
+
+    async def responses(self) -> dict[str, object]:
+        """Return this identity's service as every API shows it, including catalog-wide lists."""
+        await self.send("PUT", f"/v1/agent/check/pass/{CHECK}")
+        xml = ElementTree.fromstring(await self.send("GET", "/eureka/apps", accept="text/xml"))
+        apps = (await self.get("/eureka/apps"))["applications"]["application"]
+        checks = msgspec.convert(await self.get("/v1/health/state/any"), list[GoCheck])
+        node = await self.get(f"/v1/catalog/node/{NODE}")
+        for service in node["Services"].values():
+            ports = [each["Port"] for each in service.get("TaggedAddresses", {}).values()]
+            assert max([service["Weights"]["Warning"], *ports]) < 2**31
+        dns = Dns(self.server.server)
+        async with connected(self.server.server, self.token) as peer:
+            records = (await peer.resolve("orders")).records
+        return {
+            "native": records,
+            "rest": (await self.get("/api/v1/services/orders"))["instances"],
+            "consul": await self.get("/v1/health/service/orders"),
+            "consul agent": await self.get(f"/v1/agent/service/{ID}"),
+            "consul checks": [check for check in checks if check.service_name == "orders"],
+            "consul node": (node["Node"], node["Services"][ID]),
+            "consul lock": await self.get("/v1/kv/orders/leader"),
+            "eureka": [app for app in apps if "ORDERS" in _eureka_names(app)],
+            "eureka xml": [ElementTree.tostring(a) for a in xml if a.findtext("name") == "ORDERS"],
+            "eureka id": await self.get(f"/eureka/instances/{ID}@{NODE}"),
+            "nacos": (await self.get("/nacos/v1/ns/instance/list?serviceName=orders"))["hosts"],
+            "prometheus": [
+                g for g in await self.get("/prometheus/sd") if "127.1" in g["targets"][0]
+            ],
+            "agents": await self.get("/v0.1/servers"),
+            "dns": [str(each) for each in (await dns.query("orders.service.waypost", "SRV")).rr],
+            "dns node": [str(each) for each in (await dns.query(f"{NODE}.node.waypost")).rr],
+            "xds": await self._resources(),
+        }
+
+    async def _resources(self) -> bytes:
+        async with self.xds("StreamAggregatedResources") as stream:
+            for kind, names in ((CDS, []), (EDS, ["orders"])):
+                request = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=names)
+                await stream.write(request.SerializeToString())
+                resources = discovery_pb2.DiscoveryResponse.FromString(
+                    await stream.read()
+                ).resources
+                assert len({each.value for each in resources}) == len(resources)
+        endpoints: bytes = resources[0].value
+        return endpoints
+
+
+def _eureka_names(app: dict[str, Any]) -> set[str]:
+    """Return the names under which a Java client finds an application."""
+    addresses = ",".join(each.get("vipAddress", "") for each in app["instance"])
+    for each in app["instance"]:
+        numbers = each["countryId"], each["port"]["$"], each["leaseInfo"]["durationInSecs"]
+        assert max(numbers) < 2**31
+        assert each["dataCenterInfo"]["name"] in ("MyOwn", "Amazon", "Netflix")
+    return {app["name"], *addresses.upper().split(",")}
+
+
+def state_of_victim(catalog: Catalog) -> list[object]:
+    """Return everything that the catalog stores for the victim and its node."""
+    records = list(catalog.records("orders"))
+    return [
+        records,
+        [catalog.checks.own(("orders", record.instance.id)) for record in records],
+        (catalog.nodes.entries, catalog.checks.nodes) == ({}, {}),
+        list(catalog.keys.under("orders/")),
+        catalog.serial < 1_000_000,
+    ]
+
+
+class StallMeter:
+    """Measures the most CPU time that this thread uses between two runs of a frequent timer."""
+
+    def __init__(self) -> None:
+        self.longest_s = 0.0
+        self._last_s = time.thread_time()
+        self._tick()
+
+    def _tick(self) -> None:
+        now_s = time.thread_time()
+        self.longest_s, self._last_s = max(self.longest_s, now_s - self._last_s), now_s
+        self.timer = asyncio.get_running_loop().call_later(0.001, self._tick)
+
+
+async def stall_of(attacks: list[Attack]) -> tuple[float, bool]:
+    """Send requests. Return the longest stall in seconds, and whether any was authorized."""
+    meter = StallMeter()
+    gc.disable()  # A collection would mostly examine the objects of other tests.
+    try:
+        authorized = [await attack() for attack in attacks]
+    finally:
+        gc.enable()
+        meter.timer.cancel()
+    return meter.longest_s, any(authorized)
+
+
+async def test_hostile_tenant_does_not_harm_another(
+    server: Mounted, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    victim = Victim(server, await allow(server.server, "orders", keys=("orders/",)))
+    attacker = Attacker(server, await allow(server.server, "odd", **hostile.GRANTS))
+    admin = Client(server, await allow(server.server, "ann", admin=True))
+    attacker.lock = await victim.register()
+    catalog = server.server.node.catalog
+    state, responses = state_of_victim(catalog), await victim.responses()
+    denied, stalls = set[str](), dict[str, float]()
+
+    for operation, attacks in attacker.attacks():
+        await attacker.native(wire.WRITE, hostile.SQUATTER)
+        revision = catalog.revision
+        stall_s, is_authorized = await stall_of(attacks)
+        if not is_authorized:
+            denied.add(operation)
+        if stall_s > STALL_S_MAX:
+            stalls[operation] = stall_s
+        assert state_of_victim(catalog) == state, operation
+        if catalog.revision != revision:
+            assert await victim.responses() == responses, operation
+
+    assert denied == hostile.DENIED
+    assert await victim.responses() == responses
+    for path in ("/metrics", "/api/v1/overview", "/api/v1/graph", "/api/v1/history?limit=1000"):
+        await admin.send("GET", path)
+    backup = (await server.request("/api/v1/snapshot", headers=admin.headers)).content
+    (tmp_path / "backup").write_bytes(backup)
+    assert len(backup) < BACKUP_BYTES_MAX
+    assert state_of_victim(load(chunks_of(ReadOnlyDisk(str(tmp_path)), "backup"))) == state
+    assert state_of_victim(load(dump(catalog))) == state
+    assert not [record.message for record in caplog.records if record.levelname == "ERROR"]
+    assert not stalls
