@@ -193,7 +193,7 @@ async def test_one_session_holds_a_lock(server: Mounted) -> None:
 
     response = await server.request("/v1/kv/lock?acquire=nobody", 500, method="PUT")
     assert response.text == 'invalid session "nobody"'
-    await server.request("/v1/kv/lock?acquire=", 500, method="PUT")
+    await server.request("/v1/kv/lock?acquire=", 400, method="PUT")
 
 
 # Blocking queries

@@ -129,7 +129,7 @@ def position_of(field: str, cursor: str, kind: type[_T]) -> _T:
     """Decode a cursor created by ``cursor_at``."""
     try:
         return msgspec.json.decode(urlsafe_b64decode(cursor + "=="), type=kind)
-    except (ValueError, msgspec.DecodeError):
+    except (ValueError, msgspec.DecodeError, RecursionError):
         raise Invalid(
             f"The {field} is invalid. Pass the value from the previous page unchanged.", field=field
         ) from None

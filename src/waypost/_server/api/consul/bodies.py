@@ -505,7 +505,7 @@ class ConnectForm(msgspec.Struct):
 class WeightsForm(msgspec.Struct):
     """A service's load balancing weight in each health state."""
 
-    passing: int = 1
+    passing: Int = 1
     warning: Int = 0
 
 

@@ -201,18 +201,18 @@ async def register(call: Call) -> BufferedResponse:
     form = await call.body(RegisterForm)
     call.check_datacenter(form.datacenter)
     if not form.node:
-        raise ConsulError(500, "Must provide node")
+        raise ConsulError(400, "Must provide node")
     if not form.address and not form.skipnodeupdate:
-        raise ConsulError(500, "Must provide address if SkipNodeUpdate is not set")
+        raise ConsulError(400, "Must provide address if SkipNodeUpdate is not set")
     if form.id and not is_uuid(form.id):
-        raise ConsulError(500, f"Bad node ID: {form.id[:80]!r} is not a UUID")
+        raise ConsulError(400, f"Bad node ID: {form.id[:80]!r} is not a UUID")
     commands: list[Command] = []
     entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.nodemeta)
     if not form.skipnodeupdate:
         try:
             validate_node(entry)
         except Invalid as error:
-            raise ConsulError(500, error.message) from None
+            raise ConsulError(400, error.message) from None
         # If the client lacks permission to write the node, register only the service. The node
         # entry is optional, because each instance stores its own address.
         if form.service is None or is_allowed(PutNode(entry)):
@@ -236,7 +236,7 @@ async def deregister(call: Call) -> BufferedResponse:
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)
     if not form.node:
-        raise ConsulError(500, "Must provide node")
+        raise ConsulError(400, "Must provide node")
     await call.make_certain()
     catalog = call.reads.catalog
     commands: list[Command] = []
@@ -260,7 +260,7 @@ def _service_commands(
 ) -> list[Command]:
     if not (service.service or service.name):
         raise ConsulError(
-            500, "Must provide service name (Service.Service) when service ID is provided"
+            400, "Must provide service name (Service.Service) when service ID is provided"
         )
     catalog = call.reads.catalog
     want = wanted(without_odd_weights(service))
@@ -281,7 +281,7 @@ async def _check_commands(
     """
     check_id = form.checkid or form.id or form.name
     if not check_id:
-        raise ConsulError(500, "The check needs a CheckID or a Name.")
+        raise ConsulError(400, "The check needs a CheckID or a Name.")
     service, instance, of_node = "", "", node
     if form.serviceid:
         if form.serviceid not in placed:

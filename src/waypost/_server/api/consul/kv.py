@@ -83,7 +83,7 @@ async def put(call: Call) -> BufferedResponse:
     flags, cas = _number(query, "flags", 0), _number(query, "cas", -1)
     for name in ("acquire", "release"):
         if name in query and not query.one(name):
-            raise ConsulError(500, "missing session")
+            raise ConsulError(400, "missing session")
     value = await call.content()
     if len(value) > VALUE_BYTES_MAX:
         raise ConsulError(

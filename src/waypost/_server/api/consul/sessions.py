@@ -94,7 +94,7 @@ async def create(call: Call) -> BufferedResponse:
     content = await call.content()
     body = decode(content, _Create) if content.strip() else _Create()
     if body.behavior not in ("", "release", "delete"):
-        raise ConsulError(500, f"Invalid Behavior setting '{body.behavior[:80]}'")
+        raise ConsulError(400, f"Invalid Behavior setting '{body.behavior[:80]}'")
     behavior: Literal["release", "delete"]
     behavior = "delete" if body.behavior == "delete" else "release"
     node_checks = body.nodechecks if body.checks is None else body.checks
@@ -115,7 +115,7 @@ async def create(call: Call) -> BufferedResponse:
     try:
         revision, lock_session_id = await call.registry.keys.open(opened)
     except Invalid as error:
-        raise ConsulError(500, error.message) from None
+        raise ConsulError(400 if error.field else 500, error.message) from None
     await call.written(revision)
     return call.plain({"ID": lock_session_id})
 
@@ -178,10 +178,10 @@ def _ttl_ms(text: str) -> int:
     try:
         ttl_ns = parse_go_duration(text)
     except ValueError as error:
-        raise ConsulError(500, f"Session TTL '{text[:80]}' invalid: {error}") from None
+        raise ConsulError(400, f"Session TTL '{text[:80]}' invalid: {error}") from None
     if ttl_ns and not _TTL_NS_MIN <= ttl_ns <= _TTL_NS_MAX:
         limits = f"[{format_duration(_TTL_NS_MIN)}={format_duration(_TTL_NS_MAX)}]"
-        raise ConsulError(500, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
+        raise ConsulError(400, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
     return ttl_ns // 1_000_000
 
 

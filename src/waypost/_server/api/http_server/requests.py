@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Mapping
 from itertools import chain
 from typing import Final, TypeVar, cast
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl
 
 from starlette.requests import Request
 from starlette.types import Scope
@@ -97,7 +97,7 @@ def check_origin(request: Request) -> None:
     if site is not None:
         is_own = site in ("same-origin", "none")
     else:
-        is_own = origin is None or urlsplit(origin).netloc == headers.get("host")
+        is_own = origin is None or origin.partition("://")[2] == headers.get("host")
     if not is_own:
         site_name = repr(origin[:100]) if origin else "another site"
         raise CrossSite(

@@ -724,7 +724,10 @@ def _types_at(path: str, body: bytes, kind: type[msgspec.Struct]) -> list[inspec
 
     For a tagged union, return only the member whose tag matches the tag in ``body``.
     """
-    value: Any = msgspec.json.decode(body)
+    value: Any = None
+    # The body may be malformed after the field that failed validation.
+    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        value = msgspec.json.decode(body)
     types = [inspect.type_info(kind)]
     for index, name in _PLACES.findall(path):
         types = [inner for each in types for inner in _nested_types(each, name)]
