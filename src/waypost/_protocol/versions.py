@@ -30,7 +30,8 @@ Its rules are:
 - The outcomes that deduplicate a client's writes expire (see ``deduplication.EXPIRY_MS``).
 - Nodes share ``ReportSilence`` commands, and pause eviction while many providers are silent.
 - Saved outcomes are bounded in bytes, are evicted fairly, and are removed with their identity.
-- Quotas count the output of checks, the ids of sessions, and keys by their size in UTF-8.
+- Quotas also count nodes, the catalog operations of transactions, the output of checks, the ids of
+  sessions, and keys by their size in UTF-8.
 """
 NEWEST: Final = V3
 """The highest cluster version that this build supports. New clusters start with this version."""

@@ -1,5 +1,7 @@
 """The ownership table stays consistent with the catalog under arbitrary writes."""
 
+from collections.abc import Callable
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,20 +16,24 @@ from waypost._protocol.commands import (
     Detach,
     DropCheck,
     DropKey,
+    DropNode,
     LogBatch,
+    OnCheck,
+    OnNode,
     OnService,
     OpenLockSession,
     Outcome,
     PutCheck,
     PutIdentity,
     PutKey,
+    PutNode,
     Refused,
     Register,
     RegisterChecked,
     RevokeIdentity,
     Transact,
 )
-from waypost._protocol.health_checks import Check
+from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import OPERATOR, Grants, Quota
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.ownership import KEY, LOCK_SESSION, SESSION
@@ -146,3 +152,34 @@ def test_check_output_keys_and_session_ids_count_in_bytes(command: Command) -> N
 
     assert isinstance(outcome, Refused)
     assert "bytes" in outcome.message
+
+
+@pytest.mark.parametrize(
+    "command_for",
+    [
+        lambda name: PutNode(NodeEntry(name)),
+        lambda name: PutCheck("", "", name, Check("c", "ttl")),
+        lambda name: Transact([OnNode("set", NodeEntry(name))]),
+        lambda name: Transact([OnCheck("set", name, Check("c"), is_server=True)]),
+        lambda name: Transact(
+            [
+                OnService(
+                    "set", name, (name,), Instance("s", name, "h", 1, node=name), is_server=True
+                )
+            ]
+        ),
+    ],
+)
+def test_nodes_and_transactions_count_until_they_are_removed(
+    command_for: Callable[[str], Command],
+) -> None:
+    catalog = with_identities()
+
+    outcomes = [write(catalog, "a", command_for(f"n{number}"))[0] for number in range(30)]
+
+    assert not isinstance(outcomes[0], Refused)
+    assert isinstance(outcomes[-1], Refused)
+    assert digest(load(dump(catalog))) == digest(catalog)
+    for number in range(30):
+        write(catalog, "b", Deregister("s", f"n{number}"), DropNode(f"n{number}"))
+    assert not catalog.owners.owned

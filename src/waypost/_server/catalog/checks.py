@@ -21,6 +21,7 @@ from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeNam
 from waypost._server.catalog.lock_sessions import end_without_checks
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
+from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance
 from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
@@ -140,6 +141,8 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     """Replace a node's checks, and update the records of all instances on the node."""
     checks = catalog.checks
     checks.put_of_node(node, states)
+    if not states and node not in catalog.nodes.entries:
+        catalog.owners.release((NODE, node))
     checks.revision = catalog.revision
     node_changed(catalog, node)
     for key in catalog.nodes.on(node):

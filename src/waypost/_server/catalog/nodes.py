@@ -18,6 +18,7 @@ from waypost._protocol.health_checks import NodeName
 from waypost._server.catalog.checks import node_changed, set_node_checks
 from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import NODE
 from waypost.errors import Invalid, UnknownNode
 
 NODES_MAX: Final = 100_000
@@ -57,6 +58,7 @@ def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
         )
     if name in catalog.checks.nodes:
         set_node_checks(catalog, name, ())
+    catalog.owners.release((NODE, name))
     if entries.pop(name, None) is not None:
         _entry_changed(catalog, name)
         for lock_session in catalog.lock_sessions.all():

@@ -5,6 +5,9 @@ never take over ownership, so they own only the resources that they create. A co
 increase usage is never refused, so an identity at its limit can still renew, update and delete its
 resources.
 
+From cluster version 3, nodes and the catalog operations of transactions also count. Their effect is
+only known afterward, so they are refused once the quota has been exceeded.
+
 Invariant: between log entries, ``owned`` contains only existing resources, and ``totals`` contains
 their sums.
 """
@@ -20,10 +23,14 @@ from waypost._protocol.commands import (
     Attach,
     Command,
     DropCheck,
+    OnCheck,
+    OnNode,
+    OnService,
     OpenLockSession,
     Outcome,
     PutCheck,
     PutKey,
+    PutNode,
     Refused,
     Register,
     RegisterChecked,
@@ -33,7 +40,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, covers
 from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.ownership import OwnerTable, Share, Thing
+from waypost._server.catalog.tables.ownership import NODE, OwnerTable, Share, Thing
 from waypost.model import Instance
 
 KEY: Final = "\0key"
@@ -90,6 +97,9 @@ def run_as_owner(
         claims = _without_takeovers(catalog, claims)
     elif claims and (refused := owners.excess(claims, acts_for.quota)):
         return refused
+    settings = _settings_of(command) if catalog.version >= V3 else []
+    if settings and acts_for.quota and (refused := owners.overrun(acts_for.name, acts_for.quota)):
+        return refused
     before = [_find(catalog, thing) for thing in claims]
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
@@ -98,7 +108,66 @@ def run_as_owner(
             # key only if the key actually changed.
             if thing[0] != KEY or _find(catalog, thing) is not was:
                 owners.put(thing, share)
+        for setting in settings:
+            _charge_setting(catalog, acts_for, setting)
+        if catalog.version >= V3 and isinstance(command, DropCheck):
+            _recount(catalog, (NODE, command.node), "")
     return outcome
+
+
+def _settings_of(command: Command) -> list[OnNode | OnService | OnCheck]:
+    """Return the changes that a command makes to nodes, or through nodes, as "set" operations."""
+    match command:
+        case PutNode(entry):
+            return [OnNode("set", entry)]
+        case PutCheck(node=node, check=check) if node:
+            return [OnCheck("set", node, check)]
+        case Transact(operations):
+            settings = (
+                each for each in operations if isinstance(each, OnNode | OnService | OnCheck)
+            )
+            return [each for each in settings if each.verb == "set"]
+        case _:
+            return []
+
+
+def _charge_setting(
+    catalog: Catalog, acts_for: ActFor, setting: OnNode | OnService | OnCheck
+) -> None:
+    """Update the usage of the resource that an operation has set, unless the operation failed."""
+    writer = "" if acts_for.quota is None else acts_for.name
+    if isinstance(setting, OnService):
+        if (given := setting.instance) is not None:
+            for instance_id in (given.id, *setting.ids):
+                record = (catalog.service(given.service) or {}).get(instance_id)
+                if record is not None and record.revision == catalog.revision:
+                    _recount(catalog, (given.service, instance_id), writer)
+    elif isinstance(setting, OnNode):
+        entry = catalog.nodes.entries.get(setting.entry.name)
+        if entry is not None and entry.revision == catalog.revision:
+            _recount(catalog, (NODE, entry.name), writer)
+    elif state := catalog.check_on(setting.node, setting.check.id):
+        if not state.node:  # Reporting on an instance does not make the reporter its owner.
+            _recount(catalog, (state.service, state.id), "")
+        elif state.revision == catalog.revision:
+            _recount(catalog, (NODE, state.node), writer)
+
+
+def _recount(catalog: Catalog, thing: Thing, owner: str) -> None:
+    """Measure an instance or a node, and charge it to ``owner`` or else to its current owner."""
+    before = catalog.owners.owned.get(thing)
+    owner = owner or ("" if before is None else before.owner)
+    if not owner:
+        return
+    if thing[0] == NODE:
+        checks = [state.check for state in catalog.checks.of_node(thing[1])]
+        size = len(_encode((thing[1], catalog.nodes.entries.get(thing[1]), checks)))
+        share = Share(owner, 0, len(checks), _ROW_BYTES + size)
+    else:
+        checks = [state.check for state in catalog.checks.own(thing)]
+        share = _claim_of_instance(owner, catalog.services.record(thing).instance, checks)[thing]
+    share.bytes += _further_bytes(thing, share)
+    catalog.owners.put(thing, share)
 
 
 def release_what_ended(catalog: Catalog) -> None:

@@ -1,5 +1,7 @@
 """The table of resource owners and their quota usage."""
 
+from typing import Final
+
 import msgspec
 
 from waypost._protocol.commands import Refused
@@ -9,9 +11,11 @@ from waypost.errors import Rejected
 Thing = tuple[str, str]
 """The identifier of a resource that counts toward a quota.
 
-An instance is identified by (service, instance id). A key, session or lock session is identified by
-(kind, id).
+An instance is identified by (service, instance id). A key, node, session or lock session is
+identified by (kind, id).
 """
+NODE: Final = "\0node"
+"""The kind of a node, whose usage includes its entry and its own checks."""
 
 
 class Share(msgspec.Struct, array_like=True, gc=False):
@@ -68,6 +72,18 @@ class OwnerTable:
             del self.owned[thing]
         self.totals.pop(name, None)
         return things
+
+    def overrun(self, name: str, quota: Quota) -> Refused | None:
+        """Return a refusal if an identity already uses more than its quota."""
+        total = self.total_of(name)
+        for what in quota.__struct_fields__:
+            if (has := getattr(total, what)) > (limit := getattr(quota, what)):
+                return Refused(
+                    Rejected.code,
+                    f"The identity {name!r} has {has} {what}, but the limit is {limit}. Remove "
+                    f"some, or start the nodes with --limit {what}=N.",
+                )
+        return None
 
     def excess(self, claims: dict[Thing, Share], quota: Quota) -> Refused | None:
         """Return a refusal if the usage in ``claims`` would exceed the owner's quota.

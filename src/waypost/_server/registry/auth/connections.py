@@ -272,7 +272,8 @@ class ClientInfo:
         elif not transport.is_closing() and (usage := self._unread or self.usage) is not None:
             self._unread = usage
             self._all.with_unread.add(usage)
-            usage.unread.add(transport, response or self, size, self._all.node.clock())
+            key = self if response is None else response
+            usage.unread.add(transport, key, size, self._all.node.clock())
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log."""
