@@ -35,7 +35,7 @@ from waypost._server.pki.cluster_secret import ClusterSecret, read_cluster_secre
 from waypost._server.pki.private_files import create_private, load_chain, replace_private
 from waypost.errors import CorruptData, Invalid
 
-log = logging.getLogger("waypost.cluster")
+log = logging.getLogger("waypost.server")
 
 KEYS: Final = "keys"
 _PRESENT: Final = "cluster-secret"

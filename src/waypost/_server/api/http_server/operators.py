@@ -5,6 +5,7 @@ how the socket is created and how its users are identified.
 """
 
 import asyncio
+import contextlib
 from pathlib import Path
 from typing import Final, cast
 
@@ -61,7 +62,8 @@ class OperatorServer:
         if self._server is not None:
             self._server.close()
         for path in filter(None, self._files):
-            path.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # The file system may be read-only.
+                path.unlink()
 
 
 class _FirstBytes(asyncio.Protocol):
