@@ -12,13 +12,13 @@ from functools import partial
 from itertools import chain, islice
 
 from benchmarks.operations import ApiClients, Operations, contents
-from waypost._cli.serve.command import tune_gc
 from waypost._protocol import wire
 from waypost._protocol.commands import Command, PutKey, Register
 from waypost._protocol.frames import encode_frame
 from waypost._server.app import Server, new_event_loop
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
+from waypost._server.garbage import collect_garbage, tune_gc
 from waypost._server.registry.scheduler import scheduler
 from waypost.model import Instance, Query
 
@@ -92,6 +92,7 @@ def _pipeline(address: str, requests: bytes, end: bytes) -> None:
 async def longest_stall_ms(operation: Callable[[], object]) -> float:
     """Run an operation in a thread, and return the longest iteration of this thread's loop."""
     slices = scheduler()
+    await asyncio.sleep(0)
     slices.reset_stalls()
     done = asyncio.ensure_future(asyncio.to_thread(operation))
     while not done.done():
@@ -135,6 +136,7 @@ def main(*shapes: str) -> None:
     tune_gc()
     for shape in shapes or SHAPES:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            runner.get_loop().create_task(collect_garbage(lambda: 0))
             found = runner.run(stalls_ms(shape, COUNT))
         print(
             f"{shape}: {len(found)} operations, the longest iteration {max(found.values()):.0f} ms"

@@ -44,6 +44,8 @@ from waypost._protocol.host_port import join_host_port
 from waypost._server.app import Server, new_event_loop
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
+from waypost._server.garbage import collect_garbage, tune_gc
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.transport.fd_limits import raise_files_max
 from waypost.errors import WaypostError
 
@@ -53,15 +55,6 @@ STOP_S_MAX: Final = 15.0
 
 Kubernetes sends SIGKILL after 30 s by default, so the timeout must be shorter than that.
 """
-
-# These constants are the garbage collector's thresholds. Registry data is long-lived and has no
-# reference cycles, so a full collection frees almost nothing. With a million instances, it also
-# blocks the event loop for seconds. We therefore exclude the data loaded at startup with
-# gc.freeze(), and collect the young generations less often. The oldest generation is still
-# collected occasionally, because closed connections can leave reference cycles behind.
-_GC_YOUNG: Final = 10_000
-_GC_MIDDLE: Final = 20
-_GC_OLD: Final = 1_000
 
 
 def _members(text: str) -> dict[str, str]:
@@ -346,11 +339,15 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number)
     tune_gc()
+    scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.
     if is_insecure and server.node.catalog.mode != "open":
         warn("Ignoring --insecure because this registry is already secured.")
     await _print_ready(server, data_dir)
     watch = server.node.problems.watch
     tasks = [watch(asyncio.create_task(_back_up(server)), "scheduled backup")]
+    connections = server.node.connection_tracker.present
+    collecting = asyncio.create_task(collect_garbage(lambda: len(connections)))
+    tasks.append(watch(collecting, "garbage collection"))
     for arguments in click.get_current_context().meta["syncs"]:
         sync = OwnedSync(server.node, server.native_address, arguments)
         tasks.append(watch(asyncio.create_task(sync.run()), "sync"))
@@ -391,14 +388,6 @@ def _notify_systemd(state: str) -> None:
             sender.sendto(
                 state.encode(), socket.MSG_DONTWAIT, f"\0{name[1:]}" if name[0] == "@" else name
             )
-
-
-def tune_gc() -> None:
-    """Configure the garbage collector for long-lived data without reference cycles."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(_GC_YOUNG, _GC_MIDDLE, _GC_OLD)
-    gc.enable()
 
 
 async def _print_ready(server: Server, data_dir: str) -> None:

@@ -1,0 +1,74 @@
+"""Run the cyclic garbage collector in pauses that are too short to stall the event loop.
+
+Python starts a collection when allocations exceed deallocations by a threshold. Blocking queries
+free as many objects as they allocate, so the young generations can grow to a million objects
+unnoticed, and collecting them takes most of a second. A node therefore collects them on a timer.
+
+A full collection cannot be split. It runs while it is cheap, and otherwise only when the heap has
+grown more than the open connections can explain.
+"""
+
+import asyncio
+import gc
+import sys
+from collections import deque
+from collections.abc import Callable
+from time import thread_time
+from typing import Final
+
+YOUNG_S: Final = 0.025
+"""The interval between collections of the young generations.
+
+Collecting objects takes less time than creating them, so the interval bounds the pause.
+"""
+_YOUNG_THRESHOLD: Final = 10_000
+"""The threshold for automatic collections, which only matters while the timer cannot fire."""
+_NEVER: Final = 2**31 - 1
+_CHECK_EVERY: Final = 40
+"""The number of young collections after which the heap is measured, which takes a millisecond."""
+_CHEAP_S: Final = 0.02
+"""The longest expected pause for which a full collection runs without urgent need."""
+_BLOCK_S: Final = 0.3e-6
+"""The time that a full collection takes for each new memory block, on a slow machine."""
+_GROWTH_BLOCKS: Final = 5_000
+"""The growth of the heap below which a full collection cannot free much. It is about 500 KB."""
+_PEAK_CHECKS: Final = 60
+"""The number of measurements for which a connection counts. Its requests may outlive it briefly."""
+_CONNECTION_BLOCKS: Final = 400
+"""A generous estimate of the memory blocks of one connection with a request in progress."""
+
+
+def tune_gc() -> None:
+    """Exclude all existing objects from collections, and disable automatic full collections.
+
+    The code and the data that are loaded at startup are long-lived and contain no garbage.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(_YOUNG_THRESHOLD, 1, _NEVER)
+    gc.enable()
+
+
+def is_full_collection_due(blocks: int, last_blocks: int, last_s: float, connections: int) -> bool:
+    """Return True if a full collection should run on a heap of ``blocks`` memory blocks.
+
+    ``last_blocks`` is the size of the heap after the previous one, and ``last_s`` its duration.
+    """
+    growth = blocks - last_blocks
+    is_cheap = last_s + growth * _BLOCK_S < _CHEAP_S
+    return growth > (_GROWTH_BLOCKS if is_cheap else last_blocks + connections * _CONNECTION_BLOCKS)
+
+
+async def collect_garbage(connections: Callable[[], int]) -> None:
+    """Collect garbage until canceled. ``connections`` returns the number of open connections."""
+    last_blocks, last_s = sys.getallocatedblocks(), 0.0
+    counts = deque[int](maxlen=_PEAK_CHECKS)
+    while True:
+        for _ in range(_CHECK_EVERY):
+            await asyncio.sleep(YOUNG_S)
+            gc.collect(1)
+        counts.append(connections())
+        if is_full_collection_due(sys.getallocatedblocks(), last_blocks, last_s, max(counts)):
+            began_s = thread_time()
+            gc.collect()
+            last_blocks, last_s = sys.getallocatedblocks(), thread_time() - began_s
