@@ -7,6 +7,7 @@ native and HTTP providers of other services renew short leases at the same node.
 
 import asyncio
 import contextlib
+import logging
 import re
 import resource
 import time
@@ -38,6 +39,8 @@ class Result(NamedTuple):
     lost_leases: int
     longest_stall_ms: float
     """The CPU time of the longest event loop iteration on any node."""
+    longest_stall_with_disconnects_ms: float
+    """The longest recent iteration after all clients have disconnected at once."""
 
 
 class _Query(asyncio.Protocol):
@@ -127,8 +130,10 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
             outdated := sum(q.index < revision for q in queries)
         ) and time.monotonic() < deadline:
             await asyncio.sleep(0.1)
+        stall_ms = max(stall_ms, await _longest_stall_ms(client, cluster))
         for query in queries:
             query.transport.close()
+        await asyncio.sleep(1)
         history = (await client.get("/api/v1/history?service=live&limit=100")).json()["changes"]
         return Result(
             changes,
@@ -136,12 +141,14 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
             outdated,
             await _round(client) - first_round,
             sum(change["kind"] != "up" for change in history),
-            max(stall_ms, await _longest_stall_ms(client, cluster)),
+            stall_ms,
+            await _longest_stall_ms(client, cluster),
         )
 
 
 def run(count: int, seconds: float) -> Result:
     """Run ``count`` queries for ``seconds``, and then disconnect all of them at once."""
+    logging.getLogger("waypost").setLevel(logging.ERROR)  # The providers do not listen.
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with our_cluster("raft") as cluster, asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -150,4 +157,4 @@ def run(count: int, seconds: float) -> Result:
 
 def main() -> None:
     for name, value in run(10_000, 120)._asdict().items():
-        print(f"{name.replace('_', ' '):20}{value:12,.0f}")
+        print(f"{name.replace('_', ' '):36}{value:12,.0f}")

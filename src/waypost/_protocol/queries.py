@@ -12,7 +12,8 @@ from waypost.model import Query, Record, resolvable
 
 def select(records: Iterable[Record], query: Query) -> list[Record]:
     """Return the records that match the query, sorted by instance id."""
-    chosen = [record for record in records if _matches(record, query)]
+    tags = frozenset(query.tags)
+    chosen = [record for record in records if _matches(record, query, tags)]
     match query.health:
         case "any":
             pass
@@ -27,12 +28,12 @@ def select(records: Iterable[Record], query: Query) -> list[Record]:
     return chosen
 
 
-def _matches(record: Record, query: Query) -> bool:
+def _matches(record: Record, query: Query, tags: frozenset[str]) -> bool:
     instance = record.instance
     return (
         (not query.zone or instance.zone == query.zone)
         and (not query.version or instance.version == query.version)
-        and all(tag in instance.tags for tag in query.tags)
+        and (not tags or tags.issubset(instance.tags))
         and all(instance.meta.get(key) == value for key, value in query.meta.items())
     )
 

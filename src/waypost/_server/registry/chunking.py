@@ -6,23 +6,69 @@ when the response was started. All data in the response is at least as recent as
 """
 
 import heapq
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from waypost._server.registry.scheduler import Wakeup, scheduler
+from waypost._server.catalog.rows import Row
+from waypost._server.registry.scheduler import Priority, Wakeup, scheduler
 
 CHUNK_BYTES: Final = 65_536
 """The target size of a response chunk. It matches asyncio's default write buffer limit."""
 _SORTED_AT_ONCE: Final = 4_096
 """The number of items to sort at a time. Sorting this many items takes about one slice."""
+_LARGE_ROWS, _LARGE_BYTES = 1_000, 256 << 10
+"""The number and the total size of rows that the slowest API renders in about 25 ms."""
+_BATCH_BYTES: Final = 16 << 10
+"""The total size of the rows in one step, which makes the overhead of a step negligible."""
 _T = TypeVar("_T")
+Steps = Generator[None, None, _T]
+"""A computation that yields wherever it may be paused, and returns its result."""
 
 
-async def pause(*, is_input: bool = False) -> None:
-    """Wait for a later slice if the current one is spent. See ``Scheduler.defer``."""
+def at_once(steps: Steps[_T]) -> _T:
+    """Run a computation without pausing, and return its result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: _T = end.value
+            return result
+
+
+async def in_slices(steps: Steps[_T]) -> _T:
+    """Run a computation in time slices, and return its result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            result: _T = end.value
+            return result
+        await pause()
+
+
+def is_large(rows: list[Row]) -> bool:
+    """Return True if a service has too many or too large instances to render in one step."""
+    return len(rows) > _LARGE_ROWS or sum(map(len, rows)) > _LARGE_BYTES
+
+
+def batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    """Group rows into lists that are small enough to be processed in one step."""
+    batch, size = list[Row](), 0
+    for row in rows:
+        batch.append(row)
+        size += len(row)
+        if size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+async def pause(priority: Priority = Priority.BULK) -> None:
+    """Wait for a later slice if the current one is spent."""
     slices = scheduler()
     if not slices.has_time():
-        await Wakeup(slices, is_input=is_input).wake()
+        await Wakeup(slices, priority).wake()
 
 
 async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:

@@ -2,13 +2,9 @@
 
 All work whose amount depends on clients shares one time budget, so the length of an iteration does
 not grow with the number of requests, waiters or watchers. Such work calls ``Scheduler.has_time``
-between steps, and queues its remaining steps when the budget is spent. Each iteration has three
-slices of ``TIME_SLICE_S``:
-
-1. Queued input, which is requests that have arrived but have not been started. A lease renewal
-   therefore never waits behind a fan-out.
-2. Other queued work, such as fan-outs, woken waiters and long responses, in round-robin order.
-3. Work that is started by a socket or a timer.
+between steps, and queues its remaining steps when the budget is spent. Each iteration has one slice
+of ``TIME_SLICE_S`` for each ``Priority``, and one for the work that sockets and timers start. A
+long queue therefore delays only the work in that queue.
 
 Consensus messages, disk completions and timers are never queued, so they run in every iteration.
 """
@@ -17,6 +13,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import Context, copy_context
+from enum import IntEnum
 from functools import partial
 from time import perf_counter, thread_time
 from typing import Any, Final
@@ -41,12 +38,22 @@ STALL_WINDOW_S: Final = 60.0
 Callback = Callable[[], object]
 
 
+class Priority(IntEnum):
+    """The queues of a scheduler. Each is served in round-robin order."""
+
+    URGENT = 0
+    """Requests that may renew a lease or test whether the node is alive."""
+    INPUT = 1
+    """Other requests that have not been started yet, and disconnections."""
+    BULK = 2
+    """Fan-outs, woken waiters and long responses."""
+
+
 class Scheduler:
     """The time budget and the queued work of one event loop. Use ``scheduler()`` to get it."""
 
     def __init__(self) -> None:
-        self._input: deque[Callback] = deque()
-        self._work: deque[Callback] = deque()
+        self._queues = [deque[Callback]() for _ in Priority]
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
         self._until_cpu_s = 0.0
@@ -65,6 +72,11 @@ class Scheduler:
         """An upper bound on the CPU time of any iteration in the last one to two minutes."""
         return max(self._stalls_s)
 
+    @property
+    def is_busy(self) -> bool:
+        """True if work is queued, so that iterations take several milliseconds."""
+        return any(self._queues)
+
     def reset_stalls(self) -> None:
         """Forget all work that has been done so far."""
         self._stalls_s, self._iterated_cpu_s = [0.0, 0.0], thread_time()
@@ -82,9 +94,9 @@ class Scheduler:
         self._check_at_s = perf_counter() + left_s
         return left_s > 0
 
-    def defer(self, callback: Callback, *, is_input: bool = False) -> None:
+    def defer(self, callback: Callback, priority: Priority = Priority.BULK) -> None:
         """Queue a callback for a later iteration. It runs in an empty ``contextvars`` context."""
-        (self._input if is_input else self._work).append(callback)
+        self._queues[priority].append(callback)
         if not self._is_scheduled:
             self._schedule()
 
@@ -106,9 +118,9 @@ class Scheduler:
     def _iterate(self) -> None:
         self._measure()
         self._is_scheduled = False
-        if self._input or self._work:
+        if self.is_busy:
             self._schedule()
-            for queue in (self._input, self._work):
+            for queue in filter(None, self._queues):
                 self._begin_slice()
                 for _ in range(len(queue)):
                     queue.popleft()()
@@ -145,12 +157,12 @@ class Wakeup(asyncio.Future[None]):
     Exactly one task must await a ``Wakeup``, and it must do so before the loop iterates.
     """
 
-    __slots__ = ("_is_input", "_is_queued", "_resume", "_scheduler")
+    __slots__ = ("_is_queued", "_priority", "_resume", "_scheduler")
 
-    def __init__(self, slices: Scheduler, *, is_input: bool = False) -> None:
+    def __init__(self, slices: Scheduler, priority: Priority = Priority.BULK) -> None:
         super().__init__()
         self._scheduler = slices
-        self._is_input = is_input
+        self._priority = priority
         self._is_queued = False
         self._resume: tuple[Callable[[Any], object], Context] | None = None
 
@@ -158,7 +170,7 @@ class Wakeup(asyncio.Future[None]):
         """Queue the task to be resumed, unless it is already queued, and return this future."""
         if not self._is_queued:
             self._is_queued = True
-            self._scheduler.defer(self._run, is_input=self._is_input)
+            self._scheduler.defer(self._run, self._priority)
         return self
 
     def cancel(self, msg: Any | None = None) -> bool:

@@ -32,11 +32,11 @@ from waypost._server.api.http_server.app import (
     response_of,
 )
 from waypost._server.api.http_server.requests import read_body, sender_of
-from waypost._server.api.http_server.shared import Version
 from waypost._server.registry.chunking import cooperatively, json_array
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import (

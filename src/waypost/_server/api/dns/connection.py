@@ -15,6 +15,7 @@ from waypost._server.api.dns.message import HEADER
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Overloaded
 
@@ -27,11 +28,6 @@ CONNECTIONS_MAX: Final = 1_000
 """The maximum number of TCP connections.
 
 Most queries use UDP, so a low limit is enough and leaves file descriptors for the other APIs.
-"""
-BATCH: Final = 64
-"""The number of queries to handle before yielding to the event loop.
-
-The limit prevents a client that pipelines many queries from starving other clients.
 """
 _LENGTH: Final = struct.Struct("!H")
 
@@ -101,15 +97,15 @@ class DnsConnection(asyncio.Protocol):
         self._answer_all()
 
     def _answer_all(self) -> None:
-        """Answer a batch of buffered queries, stopping early if the write buffer fills up."""
+        """Answer buffered queries until the time slice ends or the write buffer fills up."""
         if self._transport.is_closing():
             return
-        data = self._buffer
+        data, slices = self._buffer, scheduler()
         at = count = 0
         while (
-            count < BATCH
-            and not self._is_write_paused
+            not self._is_write_paused
             and (query := _query_at(data, at)) is not None
+            and slices.has_time()
         ):
             if len(query) < HEADER.size:
                 self._counts.ignored += 1
@@ -128,9 +124,9 @@ class DnsConnection(asyncio.Protocol):
             self._start_idle_timer()
         if self._is_write_paused or self._transport.is_closing():
             return
-        if count == BATCH:
+        if _query_at(data, 0) is not None:
             self._transport.pause_reading()
-            asyncio.get_running_loop().call_soon(self._answer_all)
+            slices.defer(self._answer_all, Priority.INPUT)
         else:
             self._transport.resume_reading()
 

@@ -14,12 +14,14 @@ import socket
 import struct
 import sys
 from collections.abc import Callable
+from time import perf_counter
 from typing import Any, Final
 
 from waypost._server.api.dns.message import QUERY_BYTES_MAX, Question
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
+from waypost._server.registry.scheduler import TIME_SLICE_S
 
 log = logging.getLogger("waypost.api.dns")
 
@@ -113,6 +115,7 @@ class Datagrams:
         read, reply_to = self._socket.recvfrom, self._reply
         replies: list[tuple[Source, Address, bytes]] = []
         source: Source = []
+        until_s = perf_counter() + TIME_SLICE_S
         for _ in range(BATCH):
             try:
                 if self._is_wildcard:
@@ -139,6 +142,8 @@ class Datagrams:
             # The replies to the other queries of this batch must still be sent.
             except Exception:
                 log.exception("Failed to answer a DNS query from %s.", sender[0])
+            if perf_counter() > until_s:  # Uncached answers for large services are slow.
+                break
         for source, sender, answer in replies:
             self._send(source, sender, answer)
 

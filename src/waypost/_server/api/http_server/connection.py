@@ -36,7 +36,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.chunking import pause
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.registry.scheduler import Priority, scheduler
 from waypost.errors import Overloaded
 
 if TYPE_CHECKING:
@@ -148,7 +148,7 @@ class HttpConnection(asyncio.Protocol):
         if self._scheduler.has_time():
             self._release()
         else:
-            self._scheduler.defer(self._release, is_input=True)
+            self._scheduler.defer(self._release, Priority.INPUT)
 
     def eof_received(self) -> bool:
         """Close the connection, in a later slice if there is unparsed input or no time left."""
@@ -156,7 +156,7 @@ class HttpConnection(asyncio.Protocol):
             return False  # A TLS transport always closes itself.
         if self._scheduler.has_time() and not self._is_deferred:
             return False
-        self._scheduler.defer(self._transport.close, is_input=True)
+        self._scheduler.defer(self._transport.close, Priority.INPUT)
         return True
 
     def _release(self) -> None:
@@ -169,6 +169,9 @@ class HttpConnection(asyncio.Protocol):
         for exchange in self._exchanges:
             exchange.leave()
         self.resume_writing()
+        # Break the reference cycles, because full garbage collections are rare on a busy node.
+        self._exchanges.clear()
+        self._reading, self._parser = None, httptools.HttpRequestParser(None)
 
     def close(self) -> None:
         """Close the connection unless a request is in progress."""
@@ -204,7 +207,19 @@ class HttpConnection(asyncio.Protocol):
     def _defer(self) -> None:
         if not self._is_deferred:
             self._is_deferred = True
-            self._scheduler.defer(self._continue, is_input=True)
+            self._scheduler.defer(self._continue, self._priority())
+
+    def _priority(self) -> Priority:
+        """Return the priority of the next request. Writes and probes must not wait for reads."""
+        if self._exchanges:
+            scope = self._exchanges[0].scope
+            is_read = scope["method"] == "GET" and scope["path"] not in ("/healthz", "/readyz")
+        else:
+            start = self._unparsed[0] if self._unparsed else b""
+            is_read = start.startswith(b"GET") and not start.startswith(
+                (b"/healthz", b"/readyz"), 4
+            )
+        return Priority.INPUT if is_read else Priority.URGENT
 
     def _continue(self) -> None:
         """Handle the requests and the input that were left over from an earlier slice."""
@@ -424,6 +439,8 @@ class HttpConnection(asyncio.Protocol):
         future.add_done_callback(self._end_wait)
 
     def _end_wait(self, _: object) -> None:
+        if self._is_discarding:
+            return
         self._exchanges[0].task = None
         if self._scheduler.has_time():
             self.resume_reading()
@@ -433,7 +450,7 @@ class HttpConnection(asyncio.Protocol):
 
     async def _respond(self, exchange: Exchange) -> None:
         try:
-            await pause(is_input=True)
+            await pause(self._priority())
             await self._dispatcher(exchange.scope, exchange.receive, exchange.send)
         except Exception as error:
             log.error("A request failed with an unexpected error.", exc_info=error)

@@ -24,7 +24,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, PEER_HELLO
 from waypost.errors import (
     Denied,
@@ -66,6 +66,8 @@ _RECORD_BYTES: Final = 16 << 10
 Buffered frames are flushed when they reach this size, because a larger write would not be more
 efficient.
 """
+_URGENT_KINDS: Final = frozenset((wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG))
+"""The frames that a provider needs to stay registered. They do not wait behind reads."""
 
 
 class NativeConnection(asyncio.Protocol):
@@ -196,7 +198,7 @@ class NativeConnection(asyncio.Protocol):
         """Close the connection after the frames that are waiting for a time slice."""
         if self.transport is None or self.is_tls or not (self._held_back and self._is_resuming):
             return False
-        self._scheduler.defer(self._close_when_handled, is_input=True)
+        self._scheduler.defer(self._close_when_handled, Priority.INPUT)
         return True
 
     def _close_when_handled(self) -> None:
@@ -311,7 +313,8 @@ class NativeConnection(asyncio.Protocol):
     def _resume_soon(self) -> None:
         if not self._is_resuming:
             self._is_resuming = True
-            self._scheduler.defer(self._resume, is_input=True)
+            is_read = bool(self._held_back) and self._held_back[0][0] not in _URGENT_KINDS
+            self._scheduler.defer(self._resume, Priority.INPUT if is_read else Priority.URGENT)
 
     def _resume(self) -> None:
         self._is_resuming = False

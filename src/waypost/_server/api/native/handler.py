@@ -49,7 +49,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import SEVERITIES, validate_checks
+from waypost._protocol.health_checks import SEVERITIES, CheckState, validate_checks
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
@@ -57,12 +57,12 @@ from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
-from waypost._server.registry.chunking import pause
+from waypost._server.registry.chunking import cooperatively, pause, sorted_cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.scheduler import scheduler
+from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.replica import Owner
 from waypost._server.registry.writes.validation import validate_sizes
@@ -400,7 +400,9 @@ class RequestHandler:
             case wire.CHECKS:
                 service = validate_service(wire.decode_text(body))
                 self._require(kind, "list the checks of", service)
-                send(wire.CHECKED, frame_id, wire.encode(checked_of(self._reads, service)))
+                self._respond_later(
+                    frame_id, wire.CHECKED, lambda: checked_of(self._reads, service)
+                )
             case wire.WATCH:
                 self._watches.begin(
                     frame_id, _bounded(wire.decode_watch(body)), self._principal, self._reads
@@ -693,15 +695,18 @@ class RequestHandler:
             validate_query(request.query)
         reads = self._across
         is_behind = request.min_revision and request.min_revision > reads.revision
-        if request.consistency == "default" and not is_behind:
-            self._connection.send(wire.RESOLVED, frame_id, reads.resolve_encoded(request))
+        is_fresh = request.consistency == "default" and not is_behind
+        if is_fresh and (encoded := reads.resolve_encoded(request)) is not None:
+            self._connection.send(wire.RESOLVED, frame_id, encoded)
         else:
             # This lookup raises Denied if the client lacks access, before a task is started.
             reads.catalog.service(service)
             size = len(wire.encode(request)) + _TAG_BYTES * len(request.query.tags)
-            self._respond_later(
-                frame_id, wire.RESOLVED, lambda: self._across.resolve(request), size
-            )
+            self._respond_later(frame_id, wire.RESOLVED, lambda: self._resolve_later(request), size)
+
+    async def _resolve_later(self, request: wire.Resolve) -> object:
+        *head, rows = await self._across.resolve(request)
+        return *head, list(map(msgspec.Raw, rows))
 
     def _list(self, frame_id: int, min_revision: int) -> None:
         reads = self._reads
@@ -775,7 +780,7 @@ class RequestHandler:
         async def run() -> None:
             PRINCIPAL.set(self._principal)
             PROTOCOL.set(NATIVE)
-            await pause(is_input=True)
+            await pause(Priority.INPUT)
             try:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
@@ -861,11 +866,16 @@ class Detaching:
         self._handler.failed(request_id, error)
 
 
-def checked_of(reads: ReadView, service: str) -> wire.Checked:
+async def checked_of(reads: ReadView, service: str) -> wire.Checked:
     """Return the health checks of a service's instances and their nodes, worst status first."""
-    records, checks = reads.catalog.service(service) or {}, reads.catalog.checks
-    states = [state for key in sorted(records) for state in checks.own((service, key))]
-    nodes = sorted({record.instance.node for record in records.values()} - {""})
-    states += [state for node in nodes for state in checks.of_node(node)]
+    catalog, revision = reads.catalog, reads.revision
+    checks, states = catalog.checks, list[CheckState]()
+    node_by_id = {
+        r.instance.id: r.instance.node async for r in cooperatively(catalog.records(service))
+    }
+    async for key in cooperatively(await sorted_cooperatively(node_by_id)):
+        states += checks.own((service, key))
+    async for node in cooperatively(await sorted_cooperatively({*node_by_id.values()} - {""})):
+        states += checks.of_node(node)
     states.sort(key=lambda state: -SEVERITIES[state.status])
-    return wire.Checked(reads.revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))
+    return wire.Checked(revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))

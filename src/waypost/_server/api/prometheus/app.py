@@ -6,20 +6,19 @@ instances are listed by default, because their metrics are needed most. The ``he
 narrows the list.
 """
 
-from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 from starlette.requests import Request
 
-from waypost._protocol.queries import select
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
-from waypost._server.registry.chunking import json_array
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.chunking import cooperatively, json_array
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import HEALTHS, HealthFilter, Query, validate_query, validate_service
 
@@ -62,12 +61,11 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         # Prometheus servers of two sites would scrape the same instance.
         reads = self.reads.at_site(params.one("site"))
         await reads.make_fresh(Resolve(""))
-        names = names or [each.service for each in (await reads.list_from()).services]
-        return ChunkedResponse(await json_array(_groups(reads, names, query)), b"application/json")
-
-
-def _groups(reads: ReadView, services: list[str], query: Query) -> Iterator[bytes]:
-    for service in services:
-        for record in select(reads.catalog.records(service), query):
-            yield _encode(group_of(record))
-        yield b""
+        if not names:
+            reads.admit("list")
+            names = reads.catalog.service_names()
+        rows: list[Row] = []
+        async for name in cooperatively(names):
+            rows += await reads.select_rows(name, query)
+        groups = (_encode(group_of(unpack(row))) for row in rows)
+        return ChunkedResponse(await json_array(groups), b"application/json")

@@ -34,7 +34,9 @@ from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH
 from waypost._server.api.rest.streams import EventStreams
+from waypost._server.registry.chunking import is_large
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
 from waypost.model import PLAIN_QUERY
@@ -73,6 +75,8 @@ class RestApi(HttpApi[Operation]):
         self._has_sites = bool(self.reads.site_names)
         self.metrics = HttpMetrics()
         self.streams = EventStreams()
+        self.responses = SharedResponses()
+        """The encoded instances of large services."""
         self._encoded = Cache[_EncodedService](lambda: len(self.reads.catalog.services) + _SPARE)
         self.openapi = document(OPERATIONS)
         """The encoded OpenAPI document."""
@@ -143,16 +147,18 @@ class RestApi(HttpApi[Operation]):
         return BufferedResponse(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
-        """Return the usable instances of a service as JSON, or None if the service is unknown."""
+        """Return the usable instances of a service as JSON, or None if it is unknown or large."""
         catalog = self.reads.catalog
         revision = catalog.service_revision(service)
         if revision is None:
             return None
         cached = self._encoded.get(service, revision)
         if cached is None:
-            records = select((catalog.service(service) or {}).values(), PLAIN_QUERY)
+            if is_large(catalog.rows(service)):
+                return None
+            records = select(catalog.records(service), PLAIN_QUERY)
             instances = msgspec.json.encode([instance_view(record) for record in records])
-            tag = etag(instances)
+            tag = etag([instances])
             headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
             cached = _EncodedService(
                 self.reads.summary(service).shown_service, instances, tag, headers

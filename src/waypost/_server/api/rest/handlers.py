@@ -13,6 +13,12 @@ from starlette.responses import Response
 
 from waypost._protocol.json_views import instance_view, status_json_view
 from waypost._protocol.wire import Consistency, Resolve
+from waypost._server.api.http_server.app import (
+    AsgiResponse,
+    BufferedResponse,
+    compacted,
+    response_of,
+)
 from waypost._server.api.http_server.requests import read_number
 from waypost._server.api.rest.backup import BackupStream
 from waypost._server.api.rest.bodies import (
@@ -44,8 +50,11 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition, family
 from waypost._server.api.rest.streams import EventStream
+from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.chunking import cooperatively, is_large, json_array
 from waypost._server.registry.operations.incarnations import validate_incarnation
+from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.transport.dialer import NotDialled
 from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError, with_cause
@@ -211,12 +220,12 @@ async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
     listed = await call.reads.at_site(call.query.one("site")).list_from()
     views = [
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
-        for s in listed.services
+        async for s in cooperatively(listed.services)
     ]
     return json_response(ServicesResponse(listed.revision, listed.age_ms, listed.source, views))
 
 
-async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
+async def resolve(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
     """Return the instances of a service that match all filters in the query."""
     query = call.query
     conditions = conditions_of(call, "resolvable")
@@ -230,21 +239,32 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
             query.duration_ms("max_stale", -1),
         )
     )
-    if not resolved.known:
+    if not resolved.known or reads.catalog.service(call.service) is None:
         raise UnknownService(
             f"The service {call.service!r} has no registered instances. Check the name, or "
             "register an instance."
         )
-    instances = _encode([instance_view(record) for record in resolved.records])
-    headers = {"etag": etag(instances)}
-    if has_current(call.request.headers.raw, headers["etag"]):
-        return Response(status_code=304, headers=headers)
-    shown = reads.summary(call.service).shown_service
-    return Response(
-        service_response(shown, resolved.revision, resolved.age_ms, resolved.source, instances),
-        headers=headers,
-        media_type="application/json",
-    )
+    shown = (await reads.summarize(call.service)).shown_service
+    parts, tag = await _encoded_instances(call, resolved.rows)
+    headers = [(b"etag", tag.encode())]
+    if has_current(call.request.headers.raw, tag):
+        return BufferedResponse(304, headers, b"")
+    head = service_response(shown, resolved.revision, resolved.age_ms, resolved.source, b"")[:-1]
+    return response_of(compacted([head, *parts, b"}"]), b"application/json", headers)
+
+
+async def _encoded_instances(call: Call, rows: list[Row]) -> tuple[list[bytes], str]:
+    """Encode rows as a JSON array, and return its parts and its ETag."""
+
+    async def build() -> tuple[tuple[list[bytes], str], int]:
+        parts = compacted(await json_array(_encode(instance_view(unpack(row))) for row in rows))
+        return (parts, etag(parts)), sum(map(len, parts))
+
+    if not is_large(rows):
+        return (await build())[0]
+    # The key is a hash of the rows, so the value is valid for any query, site and principal.
+    key = call.service, len(rows), hash(tuple(rows))
+    return await call.api.responses.get(key, lambda: Version(0), build, call.service)
 
 
 def service_response(
@@ -260,13 +280,13 @@ def service_response(
     )
 
 
-def etag(instances: bytes) -> str:
+def etag(instances: list[bytes]) -> str:
     """Return a weak ETag that depends only on the encoded instances, not on the revision.
 
     Python's hash differs between processes. A client that switches to another node therefore
     receives one full response instead of a 304, which is harmless.
     """
-    return f'W/"{hash(instances) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
+    return f'W/"{hash(tuple(instances)) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
 
 
 def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:

@@ -45,7 +45,7 @@ async def changes_of(
     ):
         if _time_ms(entry) < request.time_ms:
             return PastChanges(found)
-        for service, kind, author, row in reversed(entry.changes):
+        async for service, kind, author, row in cooperatively(entry.changes[::-1]):
             if request.service in ("", service) and shows(service):
                 view = instance_view(unpack(row))
                 who = (author.name, author.address) if shows_author(service) else ("", "")
@@ -67,13 +67,15 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         TooOld: The history does not reach back that far.
     """
     if time_ms >= NOW_MS:
-        return PastService(list(catalog.records(service)), [])
+        return PastService([each async for each in cooperatively(catalog.records(service))], [])
     if time_ms < (begins_ms := _begins_ms(catalog.history)):
         begins = datetime.fromtimestamp(begins_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
-    records = {record.instance.id: record for record in catalog.records(service)}
+    # Capture both sources before pausing, so that the history ends where the records begin.
+    present, rows = catalog.records(service), _rows(catalog.history, service, catalog.revision)
+    records = {record.instance.id: record async for record in cooperatively(present)}
     uncertain: set[InstanceId] = set()
-    async for at_ms, kind, row in cooperatively(_rows(catalog.history, service)):
+    async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)
         instance_id, is_later = record.instance.id, at_ms > time_ms
         if not (is_later or uncertain):
@@ -88,8 +90,10 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     return PastService(list(records.values()), sorted(uncertain))
 
 
-def _rows(history: History, service: ServiceName) -> Iterator[tuple[int, ChangeKind, Row]]:
-    for entry in history.backwards(service, history.revision + 1):
+def _rows(
+    history: History, service: ServiceName, last: int
+) -> Iterator[tuple[int, ChangeKind, Row]]:
+    for entry in history.backwards(service, last + 1):
         for name, kind, _, row in reversed(entry.changes):
             if name == service:
                 yield _time_ms(entry), kind, row

@@ -215,7 +215,9 @@ def _of_process() -> list[Metric]:
     found = {"cpu_seconds_total": time.process_time()}
     with suppress(OSError):  # Skip these metrics on systems other than Linux.
         found["max_fds"] = os.sysconf("SC_OPEN_MAX")
-        found["open_fds"] = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+        # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
+        files = Path("/proc/self/fd")
+        found["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         found["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
     return [

@@ -14,9 +14,8 @@ from waypost._protocol.diagnostics import (
     PastService,
     ServiceHealth,
 )
-from waypost._protocol.queries import select
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.diagnostics import history as past
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
@@ -107,29 +106,26 @@ class Diagnostics:
         self, missing: set[str], name: str = "", query: Query | None = None
     ) -> list[ServiceHealth]:
         catalog, part = self._visible().catalog, name.lower()
-        names = [*filter(catalog.shows, sorted(missing)), *catalog.service_names()]
-        names = [each for each in dict.fromkeys(names) if part in each]
-        cached = self._node.observers.responses.healths
-        async for each in cooperatively([each for each in names if each not in cached]):
-            _ = cached[each]
+        known = dict.fromkeys([*filter(catalog.shows, sorted(missing)), *catalog.service_names()])
+        names = [each for each in known if part in each]
         if query is not None:
             names = await self._matching(names, query)
-        found = [cached[each] for each in names]
-        return sorted(
-            found, key=lambda s: (s.pickable / (s.instances or 1), "warning" not in s.by_health)
+        health = self._node.observers.responses.health
+        found = [await health(each) async for each in cooperatively(names)]
+        ranked = await sorted_cooperatively(
+            found, lambda s: (s.pickable / (s.instances or 1), "warning" not in s.by_health)
         )
+        return [each async for each in cooperatively(ranked)]
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
-        catalog = self._node.catalog
-        known = self._matched[1] if self._matched[0] == query else {}
-        known = {name: known.get(name, (None, False)) for name in names}
-        async for name in cooperatively(
-            [each for each in names if known[each][0] != catalog.service_revision(each)]
-        ):
-            known[name] = (
-                catalog.service_revision(name),
-                bool(select(list(catalog.records(name)), query)),
-            )
+        catalog, select_rows = self._node.catalog, self._node.observers.responses.select_rows
+        before = self._matched[1] if self._matched[0] == query else {}
+        known: dict[str, tuple[Revision | None, bool]] = {}
+        async for name in cooperatively(names):
+            revision = catalog.service_revision(name)
+            known[name] = before.get(name, (None, False))
+            if known[name][0] != revision:
+                known[name] = revision, bool(await select_rows(name, query))
         self._matched = query, known
         return [name for name in names if known[name][1]]
 
@@ -181,7 +177,7 @@ class Diagnostics:
                     )
         names = sorted({name for pair in counts for name in pair if shows(name)})
         services = [
-            self._node.observers.responses.healths[name] async for name in cooperatively(names)
+            await self._node.observers.responses.health(name) async for name in cooperatively(names)
         ]
         return Graph([Dependency(*pair, count) for pair, count in sorted(counts.items())], services)
 

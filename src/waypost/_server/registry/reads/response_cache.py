@@ -1,7 +1,8 @@
 """Cache the encoded responses to the most common queries until the queried service changes.
 
 Serving a resolve request without filters takes one cache lookup and one socket write. Only the
-revision, age and source fields are encoded outside the cache.
+revision, age and source fields are encoded outside the cache. The asynchronous methods process a
+large service in time slices.
 
 Invariant: A cached response equals the encoded result of ``select`` on the current catalog.
 """
@@ -9,24 +10,24 @@ Invariant: A cached response equals the encoded result of ``select`` on the curr
 from collections import Counter
 from collections.abc import Iterable
 
+import msgspec
+
 from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary, encode
+from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.registry.chunking import (
+    Steps,
+    at_once,
+    batches,
+    cooperatively,
+    in_slices,
+    is_large,
+    sorted_cooperatively,
+)
 from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
-
-
-class ServiceHealths(dict[str, ServiceHealth]):
-    """A cache of instance counts by health state, computed on first access to each service."""
-
-    def __init__(self, catalog: CatalogReader) -> None:
-        self._catalog = catalog
-
-    def __missing__(self, service: str) -> ServiceHealth:
-        records = list(self._catalog.records(service))
-        counts = Counter[str]("suspect" if each.suspect else each.health for each in records)
-        health = ServiceHealth(service, len(records), sum(map(is_pickable, records)), dict(counts))
-        return self.setdefault(service, health) if records else health
 
 
 class ResponseCache:
@@ -36,53 +37,99 @@ class ResponseCache:
         self._catalog = catalog
         self._native: dict[str, bytes] = {}
         self._summaries: dict[str, ServiceSummary] = {}
-        self.healths = ServiceHealths(catalog)
+        self._healths: dict[str, ServiceHealth] = {}
+        self._selected = SharedResponses()
 
     def replace(self, catalog: CatalogReader) -> None:
         """Switch to a new catalog and clear the cache."""
         self._catalog = catalog
         self._native.clear()
         self._summaries.clear()
-        self.healths = ServiceHealths(catalog)
+        self._healths.clear()
+        self._selected = SharedResponses()
 
     def forget(self, services: Iterable[str]) -> None:
         """Invalidate the cached responses for the given services."""
-        for service in services if self._native or self._summaries or self.healths else ():
-            self.healths.pop(service, None)
+        for service in services if self._native or self._summaries or self._healths else ():
+            self._healths.pop(service, None)
             self._native.pop(service, None)
             self._summaries.pop(service, None)
 
-    def native(self, service: str) -> bytes:
+    def native(self, service: str, query: Query = PLAIN_QUERY) -> bytes | None:
         """Return the encoded tail of a ``Resolved`` message for a service.
 
         The tail consists of a flag that indicates whether the service exists, followed by the
-        service's records.
+        service's records. Return None if the response must be built with ``select_rows``.
         """
-        cached = self._native.get(service)
-        if cached is None:
-            known, records = self.select(service, PLAIN_QUERY)
+        is_plain = query.is_plain
+        cached = self._native.get(service) if is_plain else None
+        if cached is None and not is_large(self._catalog.rows(service)):
+            known, records = self.select(service, query)
             cached = encode(known) + encode(records)
-            if known:  # Don't cache unknown names, because clients can request any number of them.
+            # Don't cache unknown names, because clients can request any number of them.
+            if known and is_plain:
                 self._native[service] = cached
         return cached
 
     def summary(self, service: str) -> ServiceSummary:
         """Return the summary of a service, which must exist."""
-        cached = self._summaries.get(service)
-        if cached is None:
-            instances = self._catalog.service(service)
-            assert instances, "a listed service must have instances"
-            records = instances.values()
-            cached = ServiceSummary(
-                service,
-                len(instances),
-                sum(map(is_pickable, records)),
-                self._catalog.service_revision(service) or 0,
-                registered_name(records),
-                max(record.since_ms for record in records),
-            )
-            self._summaries[service] = cached
-        return cached
+        return self._summaries.get(service) or at_once(self._summarize(service))
+
+    async def summarize(self, service: str) -> ServiceSummary:
+        """Return the summary of a service, which must exist when the call begins."""
+        return self._summaries.get(service) or await in_slices(self._summarize(service))
+
+    def _summarize(self, service: str) -> Steps[ServiceSummary]:
+        rows, revision = self._catalog.rows(service), self._catalog.service_revision(service)
+        assert rows, "a listed service must have instances"
+        pickable, since_ms, oldest = 0, list[int](), list[Record]()
+        for batch in batches(rows):
+            if oldest:
+                yield
+            records = list(map(unpack, batch))
+            pickable += sum(map(is_pickable, records))
+            since_ms.append(max(record.since_ms for record in records))
+            oldest.append(min(records, key=lambda record: record.instance.incarnation))
+        summary = ServiceSummary(
+            service, len(rows), pickable, revision or 0, registered_name(oldest), max(since_ms)
+        )
+        if self._catalog.service_revision(service) == revision:
+            self._summaries[service] = summary
+        return summary
+
+    async def health(self, service: str) -> ServiceHealth:
+        """Return the number of a service's instances in each health state."""
+        if (cached := self._healths.get(service)) is not None:
+            return cached
+        rows, revision = self._catalog.rows(service), self._catalog.service_revision(service)
+        pickable, counts = 0, Counter[str]()
+        async for batch in cooperatively(batches(rows)):
+            records = list(map(unpack, batch))
+            pickable += sum(map(is_pickable, records))
+            counts.update("suspect" if each.suspect else each.health for each in records)
+        health = ServiceHealth(service, len(rows), pickable, dict(counts))
+        if rows and self._catalog.service_revision(service) == revision:
+            self._healths[service] = health
+        return health
+
+    async def select_rows(self, service: str, query: Query) -> list[Row]:
+        """Return the rows of a service that match a query, sorted by instance id."""
+        catalog = self._catalog
+        if not is_large(rows := catalog.rows(service)):
+            return list(map(pack, select(map(unpack, rows), query)))
+        key = service, encode(query)
+
+        async def build() -> tuple[list[Row], int]:
+            revision = catalog.service_revision(service)
+            chosen = await _select(catalog.rows(service), query)
+            if query.is_plain and revision and self._catalog.service_revision(service) == revision:
+                self._native[service] = encode(True) + encode(list(map(msgspec.Raw, chosen)))
+            return chosen, len(key[1]) + sum(map(len, chosen))
+
+        def version() -> Version:
+            return Version(0, catalog.service_revision(service))
+
+        return await self._selected.get(key, version, build, (service, query.is_plain))
 
     def select(self, service: str, query: Query) -> tuple[bool, list[Record]]:
         """Return whether the service exists, and its matching records sorted by id."""
@@ -90,3 +137,13 @@ class ResponseCache:
         if instances is None:
             return False, []
         return True, select(instances.values(), query)
+
+
+async def _select(rows: list[Row], query: Query) -> list[Row]:
+    """Compute ``select`` in time slices."""
+    trusted, suspect = list[tuple[str, Row]](), list[tuple[str, Row]]()
+    async for batch in cooperatively(batches(rows)):
+        for record in select(map(unpack, batch), query):
+            is_fallback = record.suspect and query.health != "any"
+            (suspect if is_fallback else trusted).append((record.instance.id, pack(record)))
+    return [row async for _, row in cooperatively(await sorted_cooperatively(trusted or suspect))]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from msgspec.structs import replace
 
 from waypost._protocol.wire import Resolve, ServiceSummary
-from waypost._server.catalog.rows import Records
+from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
@@ -56,7 +56,15 @@ class FilteredView(ReadView):
         self.catalog.require(service)
         return self._whole.summary(service)
 
-    def resolve_encoded(self, request: Resolve) -> bytes:
+    async def select_rows(self, service: ServiceName, query: Query) -> list[Row]:
+        self.catalog.require(service)
+        return await self._whole.select_rows(service, query)
+
+    async def summarize(self, service: ServiceName) -> ServiceSummary:
+        self.catalog.require(service)
+        return await self._whole.summarize(service)
+
+    def resolve_encoded(self, request: Resolve) -> bytes | None:
         self.catalog.require(request.service)
         return self._whole.resolve_encoded(request)
 

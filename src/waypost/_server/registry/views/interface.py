@@ -10,9 +10,10 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from waypost._protocol.wire import Resolve, Resolved, Services, ServiceSummary
+from waypost._protocol.wire import Resolve, Services, ServiceSummary
+from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
@@ -64,6 +65,21 @@ class Location(Protocol):
     def is_plain(self) -> bool: ...
     @property
     def version(self) -> int: ...
+
+
+class Resolution(NamedTuple):
+    """The fields of a ``Resolved`` message, with records that are not decoded."""
+
+    revision: Revision
+    age_ms: int
+    source: Source
+    known: bool
+    rows: list[Row]
+
+    @property
+    def records(self) -> list[Record]:
+        """The decoded rows."""
+        return list(map(unpack, self.rows))
 
 
 class ReadView(ABC):
@@ -132,8 +148,19 @@ class ReadView(ABC):
         """Return the summary of a known service."""
 
     @abstractmethod
-    def resolve_encoded(self, request: Resolve) -> bytes:
-        """Return an encoded ``Resolved`` message immediately, or raise ``TooStale``."""
+    async def select_rows(self, service: ServiceName, query: Query) -> list[Row]:
+        """Return a service's matching rows ordered by id, using time slices if it is large."""
+
+    @abstractmethod
+    async def summarize(self, service: ServiceName) -> ServiceSummary:
+        """Return the summary of a known service, using time slices if it is large."""
+
+    @abstractmethod
+    def resolve_encoded(self, request: Resolve) -> bytes | None:
+        """Return an encoded ``Resolved`` message immediately, or raise ``TooStale``.
+
+        Return None if the service is so large that the request needs ``resolve``.
+        """
 
     # Watches
 
@@ -227,14 +254,15 @@ class ReadView(ABC):
 
     # Helpers that use only the abstract members above
 
-    async def resolve(self, request: Resolve) -> Resolved:
+    async def resolve(self, request: Resolve) -> Resolution:
         """Return the instances of a service, with the freshness that the request requires."""
         await self.make_fresh(request)
         if request.consistency == "linearizable":
             await self.catch_up(request.service)
-        known, records = self.select(request.service, request.query)
-        age_ms = self.age_ms_of(request.service, request.max_stale_ms)
-        return Resolved(self.revision, age_ms, self.source, known, records)
+        known = self.catalog.service(request.service) is not None
+        revision, age_ms = self.revision, self.age_ms_of(request.service, request.max_stale_ms)
+        rows = await self.select_rows(request.service, request.query)
+        return Resolution(revision, age_ms, self.source, known, rows)
 
     async def make_fresh(self, request: Resolve) -> None:
         """Wait until the view is as fresh as a request requires, or raise ``TooStale``."""
@@ -292,7 +320,7 @@ class ReadView(ABC):
         listed = Services(self.revision, self.age_ms, self.source, [])
         async for name in cooperatively(self.catalog.service_names()):
             if self.catalog.service(name) is not None:
-                listed.services.append(self.summary(name))
+                listed.services.append(await self.summarize(name))
         return listed
 
     def listen(self, service: ServiceName, reader: Reader) -> Callable[[], None]:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Collection
 
 from waypost._protocol import wire
+from waypost._server.catalog.rows import Row
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -87,7 +88,13 @@ class LocalView(ReadView):
     def summary(self, service: ServiceName) -> wire.ServiceSummary:
         return self._responses.summary(service)
 
-    def resolve_encoded(self, request: wire.Resolve) -> bytes:
+    async def select_rows(self, service: ServiceName, query: Query) -> list[Row]:
+        return await self._responses.select_rows(service, query)
+
+    async def summarize(self, service: ServiceName) -> wire.ServiceSummary:
+        return await self._responses.summarize(service)
+
+    def resolve_encoded(self, request: wire.Resolve) -> bytes | None:
         service, revision = request.service, self.revision
         if request.max_stale_ms >= 0 or request.min_revision > revision:
             self.require_fresh(request.max_stale_ms, request.min_revision)
@@ -96,10 +103,8 @@ class LocalView(ReadView):
         if head_revision != revision or head_age_ms != age_ms:
             head = wire.resolved_head(revision, age_ms, self.source)
             self._head = (revision, age_ms, head)
-        if request.query.is_plain:
-            return head + self._responses.native(service)
-        known, records = self._responses.select(service, request.query)
-        return head + wire.encode(known) + wire.encode(records)
+        tail = self._responses.native(service, request.query)
+        return tail and head + tail
 
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
