@@ -12,6 +12,7 @@ from waypost._server.api.xds.endpoints import (
     localities_of,
     numeric,
 )
+from waypost._server.registry.chunking import at_once
 from waypost.model import HEALTHS, Record, resolvable
 
 
@@ -26,7 +27,7 @@ def test_each_health_is_told_in_the_words_of_xds() -> None:
         record("g", "10.0.0.7", suspect=True),
     ]
 
-    received = {endpoint.host: endpoint.health for endpoint in endpoints_of(records)}
+    received = {endpoint.host: endpoint.health for endpoint in at_once(endpoints_of(records))}
 
     assert received == {
         "10.0.0.1": HEALTHY,
@@ -41,7 +42,7 @@ def test_each_health_is_told_in_the_words_of_xds() -> None:
 def test_a_suspect_is_the_last_resort() -> None:
     records = [record("a", suspect=True), record("b", "10.0.0.2", health="critical")]
 
-    assert [endpoint.health for endpoint in endpoints_of(records)] == [HEALTHY, UNHEALTHY]
+    assert [endpoint.health for endpoint in at_once(endpoints_of(records))] == [HEALTHY, UNHEALTHY]
 
 
 def test_of_two_with_one_address_the_healthy_counts_and_else_the_newer() -> None:
@@ -49,14 +50,14 @@ def test_of_two_with_one_address_the_healthy_counts_and_else_the_newer() -> None
     back = record("b", revision=3)
     newer = record("c", revision=4, weight=7)
 
-    assert [e.health for e in endpoints_of([stale, back])] == [HEALTHY]
-    assert [e.weight for e in endpoints_of([back, newer])] == [7]
+    assert [e.health for e in at_once(endpoints_of([stale, back]))] == [HEALTHY]
+    assert [e.weight for e in at_once(endpoints_of([back, newer]))] == [7]
 
 
 def test_a_host_name_is_left_out_and_addresses_have_one_form() -> None:
     assert numeric("db.internal") == numeric("fe80::1%eth0") == ""
     assert numeric("0:0:0:0:0:0:0:1") == "::1"
-    assert endpoints_of([record("a", "db.internal")]) == []
+    assert at_once(endpoints_of([record("a", "db.internal")])) == []
 
 
 def test_the_commonest_weight_of_a_zone_keeps_its_name() -> None:
@@ -67,7 +68,7 @@ def test_the_commonest_weight_of_a_zone_keeps_its_name() -> None:
         record("d", "10.0.0.4", weight=2, zone="south"),
     ]
 
-    received = [(each.zone, each.sub_zone, each.weight) for each in localities_of(records)]
+    received = [(each.zone, each.sub_zone, each.weight) for each in at_once(localities_of(records))]
 
     assert received == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
 
@@ -77,9 +78,9 @@ def test_an_unknown_weight_is_the_mean_and_fractions_keep_their_ratio() -> None:
     unknown = record("c", "10.0.0.3")
     halves = [record("a", "10.0.0.1", weight=0.5), record("b", "10.0.0.2", weight=1.5)]
 
-    assert [e.weight for e in endpoints_of([*known, unknown])] == [2, 4, 3]
-    assert [e.weight for e in endpoints_of([unknown])] == [1]
-    assert [e.weight for e in endpoints_of(halves)] == [500, 1500]
+    assert [e.weight for e in at_once(endpoints_of([*known, unknown]))] == [2, 4, 3]
+    assert [e.weight for e in at_once(endpoints_of([unknown]))] == [1]
+    assert [e.weight for e in at_once(endpoints_of(halves))] == [500, 1500]
 
 
 weights = st.none() | st.floats(0, 65_535) | st.integers(0, 65_535).map(float)
@@ -102,7 +103,7 @@ records_of = st.lists(
 
 @given(records_of, st.randoms(use_true_random=False))
 def test_localities_are_valid_for_every_client(records: list[Record], rng: random.Random) -> None:
-    localities = localities_of(records)
+    localities = at_once(localities_of(records))
 
     received = [endpoint for locality in localities for endpoint in locality.endpoints]
     addresses = [(endpoint.host, endpoint.port) for endpoint in received]
@@ -117,7 +118,7 @@ def test_localities_are_valid_for_every_client(records: list[Record], rng: rando
     assert healthy == {(host, port) for host, port in usable if host}
 
     shuffled = rng.sample(records, len(records))
-    assert localities_of(shuffled) == localities
+    assert at_once(localities_of(shuffled)) == localities
 
 
 def test_the_weights_of_a_hundred_thousand_fit() -> None:
@@ -126,7 +127,7 @@ def test_the_weights_of_a_hundred_thousand_fit() -> None:
         for n in range(100_000)
     ]
 
-    (locality,) = localities_of(records)
+    (locality,) = at_once(localities_of(records))
 
     assert locality.weight < 2**32
     assert {endpoint.weight for endpoint in locality.endpoints} == {42_949}

@@ -18,7 +18,7 @@ client may change. A lookup prefers those services, and a registration ignores a
 import hashlib
 from collections.abc import Iterable, Mapping
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 import msgspec
@@ -45,7 +45,7 @@ from waypost._server.api.consul.bodies import (
     read_status,
     wanted,
 )
-from waypost._server.api.consul.call import Call, encode_json, is_here
+from waypost._server.api.consul.call import JSON, Call, encode_json, encode_object, is_here
 from waypost._server.api.consul.catalog_view import (
     MAINTENANCE,
     NodesView,
@@ -55,7 +55,7 @@ from waypost._server.api.consul.catalog_view import (
     services_on,
 )
 from waypost._server.api.consul.errors import PLAIN, ConsulError
-from waypost._server.api.consul.filters import CHECK_FIELDS, SERVICE_FIELDS
+from waypost._server.api.consul.filters import CHECK_FIELDS, SERVICE_FIELDS, Test
 from waypost._server.api.consul.names import (
     is_plain_id,
     node_of,
@@ -63,8 +63,9 @@ from waypost._server.api.consul.names import (
     service_id_of,
     service_of,
 )
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, response_of
 from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost.model import Instance, Record
 
@@ -111,14 +112,10 @@ class Agent:
             self.node, (here if is_here(client_address) else client_address) or "127.0.0.1"
         )
 
-    def records(self) -> list[Record]:
+    async def records(self) -> Iterable[Record]:
         """Return the services on the node, in order of precedence."""
-        catalog = self._call.reads.catalog
-        found = [
-            (catalog.service(service) or {})[instance_id]
-            for service, instance_id in catalog.nodes.on(self.node)
-        ]
-        return sorted(found, key=partial(precedence, catalog))
+        found = await self._call.state.named_on(self.node)
+        return await sorted_cooperatively(found, partial(precedence, self._call.reads.catalog))
 
     def find(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id on the node, or None."""
@@ -260,22 +257,23 @@ async def version(call: Call) -> BufferedResponse:
     return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
 
 
-async def services(call: Call) -> BufferedResponse:
+async def services(call: Call) -> AsgiResponse:
     """Return the services on the node, ordered by service id."""
     test = call.filter(SERVICE_FIELDS)
-    view = call.view()
-    found = [view.agent_service(record) for record in Agent(call).records()]
-    return call.plain(_keyed_by("ID", filter(test, found)))
+    found = map(call.view().agent_service, await Agent(call).records())
+    return await _keyed_by(call, "ID", ([each] for each in found), test)
 
 
-async def checks(call: Call) -> BufferedResponse:
+async def checks(call: Call) -> AsgiResponse:
     """Return the node's own checks and those of its services, keyed by check id."""
     test = call.filter(CHECK_FIELDS)
     agent, view = Agent(call), call.view()
-    found = [each for record in agent.records() for each in view.own_checks(record)]
-    of_node = view.stored_node_checks(agent.node)
-    found = of_node + found if call.reads.catalog.shows_checks("") else found + of_node
-    return call.plain(_keyed_by("CheckID", filter(test, found)))
+    own, of_node = (
+        map(view.own_checks, await agent.records()),
+        [view.stored_node_checks(agent.node)],
+    )
+    found = chain(of_node, own) if call.reads.catalog.shows_checks("") else chain(own, of_node)
+    return await _keyed_by(call, "CheckID", found, test)
 
 
 async def service(call: Call) -> BufferedResponse:
@@ -324,11 +322,16 @@ async def health_by_name(call: Call) -> BufferedResponse:
     return _health_response(call, _CODES[worst], worst, shown)
 
 
-def _keyed_by(field: str, entries: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    keyed: dict[str, Any] = {}
-    for entry in entries:
-        put_by_id(keyed, entry[field], entry)
-    return dict(sorted(keyed.items()))
+async def _keyed_by(
+    call: Call, field: str, groups: Iterable[list[dict[str, Any]]], test: Test | None
+) -> AsgiResponse:
+    """Respond with the entries that pass the test, as an object that is sorted by ``field``."""
+    keyed: dict[str, msgspec.Raw] = {}
+    async for group in cooperatively(groups):
+        for entry in filter(test, group):
+            put_by_id(keyed, entry[field], msgspec.Raw(encode_json(entry)))
+    parts = await encode_object((key, keyed[key]) for key in await sorted_cooperatively(keyed))
+    return response_of(call.formatted(parts), JSON, [])
 
 
 def _member(name: str, address: str, datacenter: str) -> dict[str, Any]:

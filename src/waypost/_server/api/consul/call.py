@@ -339,13 +339,20 @@ class Call:
         scope = self._request.scope
 
         async def sized() -> tuple[list[bytes], int]:
-            parts = compacted(await build())
-            # Indenting cannot be done in slices, so a very large body is sent as it is.
-            if self.query.is_pretty and len(parts) == 1:
-                parts = [msgspec.json.format(parts[0], indent=4) + b"\n"]
+            parts = self.formatted(await build())
             return parts, sum(map(len, parts)) + len(scope["path"]) + len(scope["query_string"])
 
         return await self.state.responses.get(key, version, sized, lane)
+
+    def formatted(self, parts: list[bytes]) -> list[bytes]:
+        """Join the parts of a JSON body, and indent it if the client asked for that.
+
+        A large body is returned unchanged, because indenting cannot be done in slices.
+        """
+        parts = compacted(parts)
+        if self.query.is_pretty and len(parts) == 1:
+            return [msgspec.json.format(parts[0], indent=4) + b"\n"]
+        return parts
 
     def headers(self, index: Revision) -> Headers:
         """Return the ``X-Consul-*`` headers for a read."""

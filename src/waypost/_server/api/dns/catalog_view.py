@@ -1,6 +1,7 @@
 """The catalog lookups that the DNS zone needs, by service name, node name and address.
 
-Reverse lookups of services are disabled above ``INDEXED_MAX`` instances.
+Reverse lookups of services are disabled above ``INDEXED_MAX`` instances. In a large catalog, they
+also find nothing for a moment after the first one, which starts building their index.
 """
 
 from collections.abc import Mapping
@@ -16,8 +17,7 @@ from waypost.model import Record, resolvable
 INDEXED_MAX: Final = 50_000
 """The maximum number of instances for which the reverse lookup index is built.
 
-The index is built synchronously during a query, so a larger catalog would block the event loop for
-too long.
+The limit bounds the memory of an index that few queries use.
 """
 
 

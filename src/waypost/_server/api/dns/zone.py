@@ -56,7 +56,7 @@ from waypost._server.api.dns.names import (
     read_host,
 )
 from waypost._server.api.dns.settings import DnsSettings
-from waypost.model import Record, dotted_name, resolvable
+from waypost.model import Record, dotted_name, is_pickable, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 """The maximum age of this node's data for which the node may still answer NXDOMAIN.
@@ -72,6 +72,8 @@ RECORDS_MAX: Final = 4_096
 More records could never fit. A TCP message holds at most 65,535 bytes, and the smallest address
 record takes 16 bytes.
 """
+SRV_RECORDS_MAX: Final = 2_048
+"""The maximum number of SRV records per answer. One for an IP address takes more than 32 bytes."""
 WEIGHT_MAX: Final = 65_535
 """The largest value of the 16-bit SRV weight field."""
 _COARSE: Final = 256
@@ -254,7 +256,8 @@ class Zone:
             if any(map(self._known.hides, names)):
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names)
-        records = self._limit_records(_usable(registered.values(), candidate.tag))
+        limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
+        records = _usable(self._rotated(registered, limit), candidate.tag, limit)
         if records:
             answer = self._service_answer(
                 question, records, self._settings.ttl_of(records[0].instance.service)
@@ -263,12 +266,13 @@ class Zone:
             answer = self._negative(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))
 
-    def _limit_records(self, records: list[Record]) -> list[Record]:
-        """Return at most ``RECORDS_MAX`` records, starting at a random position."""
-        if len(records) <= RECORDS_MAX:
-            return records
-        start = int(self._random() * len(records))
-        return [*records[start:], *records[:start]][:RECORDS_MAX]
+    def _rotated(self, registered: Mapping[str, Record], limit: int) -> Iterable[Record]:
+        """Return the records, decoded lazily from a random position if an answer cannot use all."""
+        if len(registered) <= limit:
+            return registered.values()
+        ids = list(registered)
+        start = int(self._random() * len(ids))
+        return map(registered.__getitem__, ids[start:] + ids[:start])
 
     def _service_answer(self, question: Question, records: list[Record], ttl_s: int) -> ZoneAnswer:
         if question.kind == SRV:
@@ -437,11 +441,19 @@ class Zone:
         return self._positive(question, items, depends_on_all=True)
 
 
-def _usable(records: Iterable[Record], tag: str) -> list[Record]:
-    """Return the resolvable records, filtered by ``tag`` (case-insensitively) if it is set."""
+def _usable(records: Iterable[Record], tag: str, limit: int) -> list[Record]:
+    """Return up to ``limit`` resolvable records, with ``tag`` in any case if it is set."""
     if tag:
-        records = [r for r in records if any(each.lower() == tag for each in r.instance.tags)]
-    return resolvable(records)
+        records = (r for r in records if tag in map(str.lower, r.instance.tags))
+    pickable, suspect = list[Record](), list[Record]()
+    for record in records:
+        if is_pickable(record):
+            pickable.append(record)
+            if len(pickable) == limit:
+                break
+        elif record.suspect and not pickable:
+            suspect.append(record)
+    return pickable or resolvable(suspect)[:limit]
 
 
 def _share(record: Record) -> float:

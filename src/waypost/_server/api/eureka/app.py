@@ -291,10 +291,10 @@ def _accepts_gzip(request: Request) -> bool:
     return "gzip" in request.headers.get("accept-encoding", "").lower()
 
 
-async def _found(request: Request, body: bytes | None, missing: str) -> AsgiResponse:
+async def _found(request: Request, body: bytes | list[bytes] | None, missing: str) -> AsgiResponse:
     if body is None:
         raise UnknownInstance(missing)
-    return await _sent(request, [body])
+    return await _sent(request, [body] if isinstance(body, bytes) else body)
 
 
 async def _sent(request: Request, body: list[bytes]) -> AsgiResponse:

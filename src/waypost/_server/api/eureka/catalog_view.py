@@ -18,13 +18,17 @@ A suspect instance is shown as ``DOWN`` if its service has healthy instances, an
 import asyncio
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
+from itertools import chain
 from typing import Final, Literal
 
 import msgspec
 
 from waypost._protocol.commands import Deregister
 from waypost._server.api.eureka.xml import element
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.rows import pack as pack_row
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.interop.eureka.bodies import (
     PREFIX,
     Action,
@@ -37,7 +41,12 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.chunking import cooperatively, joined
+from waypost._server.registry.chunking import (
+    cooperatively,
+    joined,
+    json_array,
+    sorted_cooperatively,
+)
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
@@ -47,16 +56,12 @@ from waypost.model import (
     Record,
     Revision,
     ServiceName,
+    is_pickable,
     resolvable,
     written_name,
 )
 
 Form = Literal["json", "xml"]
-BATCH_SIZE: Final = 100
-"""The number of instances to encode before yielding to the event loop.
-
-Encoding a batch of this size takes a few milliseconds.
-"""
 _END: Final = b"</instance>"
 
 _encode_json = msgspec.json.Encoder().encode
@@ -75,7 +80,7 @@ _GZIP_BYTES_MIN: Final = 1_024
 
 Compression runs in a worker thread. For smaller bodies, the overhead outweighs the benefit.
 """
-_Change = tuple[ServiceName, InstanceId, Action, Record | None]
+_Change = tuple[ServiceName, InstanceId, Action, Row | None]
 
 
 class ApplicationView:
@@ -86,26 +91,23 @@ class ApplicationView:
 
     __slots__ = ("_applications", "_encoded", "counts", "infos", "records", "revision")
 
-    def __init__(
-        self,
-        revision: Revision,
-        records: Mapping[InstanceId, Record],
-        infos: dict[InstanceId, InstanceInfo],
-        before: "ApplicationView | None",
-    ) -> None:
+    def __init__(self, revision: Revision) -> None:
         self.revision = revision
-        self.records = records
-        self.infos = infos
-        self.counts = Counter[Status](info.status for info in infos.values())
-        self._applications: dict[Form, bytes] = {}
+        self.records: dict[InstanceId, Record] = {}
+        self.infos: dict[InstanceId, InstanceInfo] = {}
+        self.counts = Counter[Status]()
+        self._applications: dict[Form, list[bytes]] = {}
         self._encoded: dict[Form, dict[InstanceId, bytes]] = {}
-        if before is not None:
+
+    def add(self, record: Record, info: InstanceInfo, before: "ApplicationView | None") -> None:
+        """Add an instance, and reuse its encodings if ``before`` has the same ``info``."""
+        key = record.instance.id
+        self.records[key], self.infos[key] = record, info
+        self.counts[info.status] += 1
+        if before is not None and before.infos.get(key) is info:
             for form, encoded in before._encoded.items():
-                self._encoded[form] = {
-                    key: shown
-                    for key, shown in encoded.items()
-                    if infos.get(key) is before.infos[key]
-                }
+                if key in encoded:
+                    self._encoded.setdefault(form, {})[key] = encoded[key]
 
     def one(self, instance_id: InstanceId, form: Form) -> bytes:
         encoded = self._encoded.setdefault(form, {})
@@ -114,23 +116,13 @@ class ApplicationView:
             shown = encoded[instance_id] = encode(self.infos[instance_id], form)
         return shown
 
-    def showing(self, form: Form) -> Iterator[None]:
-        """Encode all instances that are not cached yet, yielding after each batch."""
-        count = 0
-        for key in self.infos:
-            if key not in self._encoded.setdefault(form, {}):
-                self.one(key, form)
-                count += 1
-                if count % BATCH_SIZE == 0:
-                    yield
-
-    def application(self, form: Form) -> bytes:
+    async def application(self, form: Form) -> list[bytes]:
         """Return the encoded ``application`` element for the whole service."""
         shown = self._applications.get(form)
         if shown is None:
             app = next(iter(self.infos.values())).app
-            shown = application(app, [self.one(key, form) for key in self.infos], form)
-            self._applications[form] = shown
+            instances = [self.one(key, form) async for key in cooperatively(self.infos)]
+            shown = self._applications[form] = await application(app, instances, form)
         return shown
 
 
@@ -147,16 +139,16 @@ def with_action(shown: bytes, action: Action, form: Form) -> bytes:
     return b'%b,"actionType":"%b"}' % (shown[:-1], action.encode())
 
 
-def application(app: str, instances: list[bytes], form: Form) -> bytes:
-    """Wrap encoded instances in an ``application`` element."""
+async def application(app: str, instances: list[bytes], form: Form) -> list[bytes]:
+    """Wrap encoded instances in an ``application`` element, and return it as chunks."""
     if form == "xml":
-        parts = b"".join(instances)
-        return b"<application>%b%b</application>" % (element("name", app).encode(), parts)
-    return b'{"name":%b,"instance":[%b]}' % (_encode_json(app), b",".join(instances))
+        parts = [b"<application>", element("name", app).encode(), *instances, b"</application>"]
+        return [chunk async for chunk in cooperatively(joined(parts))]
+    return await json_array(instances, b'{"name":%b,"instance":[' % _encode_json(app), b"]}")
 
 
 def applications(
-    revision: Revision, counts: Counter[Status], parts: list[bytes], form: Form
+    revision: Revision, counts: Counter[Status], parts: list[list[bytes]], form: Form
 ) -> list[bytes]:
     """Wrap encoded applications in an ``applications`` element and return the body as chunks.
 
@@ -166,9 +158,9 @@ def applications(
     code = hash_code(counts).encode()
     if form == "xml":
         head = b"<versions__delta>%d</versions__delta><apps__hashcode>%b</apps__hashcode>"
-        return [b"<applications>", head % (revision, code), *parts, b"</applications>"]
+        return [b"<applications>", head % (revision, code), *chain(*parts), b"</applications>"]
     head = b'"versions__delta":"%d","apps__hashcode":"%b"' % (revision, code)
-    separated = [each for part in parts for each in (b",", part)][1:]
+    separated = [each for part in parts for each in (b",", *part)][1:]
     return [b'{"applications":{%b,"application":[' % head, *separated, b"]}}"]
 
 
@@ -240,53 +232,52 @@ class CatalogView:
             return cached.body
 
     async def _all(self, form: Form) -> list[bytes]:
-        revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
-        async for shown in self._each():
-            for _ in shown.showing(form):
-                await asyncio.sleep(0)
+        revision, counts, parts = (
+            self._reads.catalog.revision,
+            Counter[Status](),
+            list[list[bytes]](),
+        )
+        async for _, shown in self._each():
             counts.update(shown.counts)
-            parts.append(shown.application(form))
+            parts.append(await shown.application(form))
         return applications(revision, counts, parts, form)
 
     async def _delta(self, form: Form) -> list[bytes]:
-        async for _ in self._each():
-            # This loop only fills the cache, so that the code below can read all services without
-            # yielding to the event loop.
-            pass
-        catalog, counts = self._reads.catalog, Counter[Status]()
-        revision = catalog.revision
-        everything = {name: self._service(name) for name in catalog.service_names()}
-        for shown in everything.values():
-            counts.update({} if shown is None else shown.counts)
+        revision, counts = self._reads.catalog.revision, Counter[Status]()
+        everything: dict[ServiceName, ApplicationView] = {}
+        async for service, view in self._each():
+            everything[service] = view
+            counts.update(view.counts)
+        catalog = self._reads.catalog
         changes = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         by_app: dict[str, list[bytes]] = {}
         changed = _as_added(everything) if changes is None else await _latest(changes, everything)
-        for number, (service, instance_id, action, last) in enumerate(changed, 1):
+        async for service, instance_id, action, last in cooperatively(changed):
+            # The history may be newer than the views. The views decide whether an instance exists,
+            # so that the delta agrees with the hash code.
             shown = everything.get(service)
-            if action == "DELETED" or shown is None:
-                assert last is not None, (
-                    "A deleted instance must have a last change in the history."
-                )
-                one = encode(self._info(last, is_resolvable=True), form)
-            else:
+            if shown is not None and instance_id in shown.infos:
                 one = shown.one(instance_id, form)
-            by_app.setdefault(app_of(service), []).append(with_action(one, action, form))
-            if number % BATCH_SIZE == 0:
-                await asyncio.sleep(0)
+                one = with_action(one, "MODIFIED" if action == "DELETED" else action, form)
+            else:
+                assert last is not None, "An instance without a view must be in the history."
+                one = with_action(
+                    encode(self._info(unpack(last), is_resolvable=True), form), "DELETED", form
+                )
+            by_app.setdefault(app_of(service), []).append(one)
         parts = [
-            application(app, by_app.pop(app), form) async for app in cooperatively(list(by_app))
+            await application(app, by_app.pop(app), form)
+            async for app in cooperatively(list(by_app))
         ]
         return applications(revision, counts, parts, form)
 
-    async def application(self, service: ServiceName, form: Form) -> bytes | None:
+    async def application(self, service: ServiceName, form: Form) -> list[bytes] | None:
         """Encode one application, or return None if it has no instances."""
-        shown = self._service(service)
+        shown = await self._service(service)
         if shown is None:
             return None
-        for _ in shown.showing(form):
-            await asyncio.sleep(0)
-        encoded = shown.application(form)
-        return encoded if form == "xml" else b'{"application":%b}' % encoded
+        encoded = await shown.application(form)
+        return encoded if form == "xml" else [b'{"application":', *encoded, b"}"]
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
         """Encode the instance with this Waypost id, or return None if it does not exist."""
@@ -295,8 +286,10 @@ class CatalogView:
             return None
         # A suspect instance is reported as UP only if its service has no healthy instance. The
         # service's other instances therefore only need to be loaded if this instance is suspect.
-        among = self._reads.catalog.records(service) if record.suspect else [record]
-        encoded = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
+        is_resolvable = bool(resolvable([record])) and not (
+            record.suspect and any(map(is_pickable, self._reads.catalog.records(service)))
+        )
+        encoded = encode(self._info(record, is_resolvable=is_resolvable), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
@@ -318,74 +311,61 @@ class CatalogView:
         ``field`` is either ``vipAddress`` or ``secureVipAddress``. If no instance matches, encode
         an empty list, because an error response would cause clients to keep their outdated list.
         """
-        revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
+        revision, counts, parts = (
+            self._reads.catalog.revision,
+            Counter[Status](),
+            list[list[bytes]](),
+        )
         names = set(await _services(self._by_address, address))
         # Instances registered through other APIs use their service name as the VIP address.
         names |= {written_name(address), address}
-        async for shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
-            found = {
-                key: info
-                for key, info in shown.infos.items()
-                if address in info.texts.get(field, "").split(",")
-            }
-            if found:
-                counts.update(info.status for info in found.values())
-                app = next(iter(found.values())).app
-                parts.append(application(app, [shown.one(key, form) for key in found], form))
+        async for _, shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
+            instances, app = list[bytes](), ""
+            async for key, info in cooperatively(shown.infos.items()):
+                if address in info.texts.get(field, "").split(","):
+                    counts[info.status] += 1
+                    app = app or info.app
+                    instances.append(shown.one(key, form))
+            if instances:
+                parts.append(await application(app, instances, form))
         return applications(revision, counts, parts, form)
 
-    async def _each(self, names: list[ServiceName] | None = None) -> AsyncIterator[ApplicationView]:
-        """Yield an up-to-date view of each named service, or of every service if ``names`` is None.
-
-        The event loop gets a chance to run other tasks between batches.
-        """
+    async def _each(
+        self, names: list[ServiceName] | None = None
+    ) -> AsyncIterator[tuple[ServiceName, ApplicationView]]:
+        """Yield an up-to-date view of each named service, or of every service."""
         if names is None:
             names = self._reads.catalog.service_names()
             for gone in self._shown.keys() - set(names):
                 del self._shown[gone]
         async for service in cooperatively(names):
-            for _ in self._building(service):
-                await asyncio.sleep(0)
-            shown = self._shown.get(service)
-            if shown is not None:
-                yield shown
+            if (shown := await self._service(service)) is not None:
+                yield service, shown
 
-    def _service(self, service: ServiceName) -> ApplicationView | None:
-        """Return the current view of a service, or None if it has no instances."""
-        for _ in self._building(service):
-            pass
-        return self._shown.get(service)
-
-    def _building(self, service: ServiceName) -> Iterator[None]:
-        """Rebuild a service's cached view, yielding after each batch of instances.
-
-        If the caller awaits between batches, the view may be outdated by the time it is complete.
-        """
+    async def _service(self, service: ServiceName) -> ApplicationView | None:
+        """Return a view that is at least as recent as this call, or None without instances."""
         catalog = self._reads.catalog
-        found, revision = catalog.service(service), catalog.service_revision(service)
-        before = self._shown.get(service)
-        if found is None or revision is None:
+        revision, before = catalog.service_revision(service), self._shown.get(service)
+        if revision is None:
             self._shown.pop(service, None)
-            return
+            return None
         if before is not None and before.revision >= revision:
-            return
-        records = {key: found[key] for key in sorted(found)}
-        usable = {record.instance.id for record in resolvable(records.values())}
-        infos: dict[InstanceId, InstanceInfo] = {}
-        count = 0
-        for key, record in records.items():
-            if before is not None and before.records.get(key) == record:
-                info = before.infos[key]
-                if info.status == status_of(record, is_resolvable=key in usable):
-                    infos[key] = info
-                    continue
-            infos[key] = self._info(record, is_resolvable=key in usable)
-            count += 1
-            if count % BATCH_SIZE == 0:
-                yield
-        now = self._shown.get(service)
-        if now is None or now.revision < revision:
-            self._shown[service] = ApplicationView(revision, records, infos, before)
+            return before
+        records = {each.instance.id: each async for each in cooperatively(catalog.records(service))}
+        has_pickable = any(map(is_pickable, records.values()))
+        view = ApplicationView(revision)
+        async for key in cooperatively(await sorted_cooperatively(records)):
+            record = records.pop(key)
+            is_resolvable = is_pickable(record) if has_pickable else bool(resolvable([record]))
+            status = status_of(record, is_resolvable=is_resolvable)
+            if before and before.records.get(key) == record and before.infos[key].status == status:
+                view.add(before.records[key], before.infos[key], before)
+            else:
+                view.add(record, self._info(record, is_resolvable=is_resolvable), None)
+        latest = self._shown.get(service)
+        if latest is None or latest.revision < revision:
+            self._shown[service] = view
+        return view
 
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
         catalog = self._reads.catalog
@@ -412,36 +392,36 @@ def _addresses_of(record: Record) -> list[str]:
 
 
 async def _latest(
-    changes: Iterator[Change], everything: dict[ServiceName, ApplicationView | None]
+    changes: Iterator[Change], everything: dict[ServiceName, ApplicationView]
 ) -> list[_Change]:
     """Return the most recent change to each instance.
 
     The status of a suspect instance depends on the other instances of its service. A suspect
     instance is therefore reported as modified whenever any instance of that service changes.
     """
+    # Records are stored encoded, because freeing many decoded records at once blocks the loop.
     last = {
-        (change.record.instance.service, change.record.instance.id): change
+        key_of(change.record): (change.kind, pack_row(change.record))
         async for change in cooperatively(changes)
     }
     encoded: list[_Change] = [
-        (*key, _ACTIONS[change.kind], change.record) for key, change in last.items()
+        (*key, _ACTIONS[kind], row) async for key, (kind, row) in cooperatively(last.items())
     ]
     async for service in cooperatively(dict.fromkeys(service for service, _ in last)):
         shown = everything.get(service)
         if shown is not None:
-            encoded.extend(
-                (service, instance_id, "MODIFIED", record)
-                for instance_id, record in shown.records.items()
+            encoded += [
+                (service, instance_id, "MODIFIED", None)
+                async for instance_id, record in cooperatively(shown.records.items())
                 if record.suspect and (service, instance_id) not in last
-            )
+            ]
     return encoded
 
 
-def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> Iterator[_Change]:
+def _as_added(everything: dict[ServiceName, ApplicationView]) -> Iterator[_Change]:
     return (
         (service, instance_id, "ADDED", None)
         for service, shown in everything.items()
-        if shown is not None
         for instance_id in shown.infos
     )
 

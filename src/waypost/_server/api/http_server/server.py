@@ -12,6 +12,7 @@ from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.pki.server_certificate import ServerCertificate
+from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
 
@@ -46,6 +47,8 @@ _BIND_ATTEMPTS: Final = 50
 
 The ``suits`` callback accepts most ports, so the limit only guards against an endless loop.
 """
+_ACCEPTED_AT_ONCE: Final = 32
+"""The number of extra connections that a busy node accepts per iteration, in about one slice."""
 _STEP_S: Final = 0.005
 """The interval at which shutdown checks whether all connections have closed.
 
@@ -81,6 +84,8 @@ class HttpServer:
         self._port = port
         self._server: asyncio.Server | None = None
         self._tls_listener: TlsListener | None = None
+        self._is_accepting = False
+        self._connecting: set[asyncio.Task[None]] = set()
 
     @property
     def is_full(self) -> bool:
@@ -95,9 +100,41 @@ class HttpServer:
         listener = self._listen(self._port)
         address: tuple[str, int] = listener.getsockname()[:2]
         self._server = await asyncio.get_running_loop().create_server(
-            lambda: HttpConnection(self), sock=listener, backlog=BACKLOG
+            partial(self._accepted, listener), sock=listener, backlog=BACKLOG
         )
         return address
+
+    def _accepted(self, listener: socket.socket) -> HttpConnection:
+        """Create the protocol for a new connection, and accept more if the node is busy.
+
+        libuv accepts one connection per iteration. With iterations of several milliseconds, a lease
+        renewal on a new connection could wait in the backlog until the lease has expired.
+        """
+        if not self._is_accepting and scheduler().is_busy:
+            self._is_accepting = True
+            scheduler().defer(partial(self._accept_backlog, listener), Priority.URGENT)
+        return HttpConnection(self)
+
+    def _accept_backlog(self, listener: socket.socket) -> None:
+        self._is_accepting, loop = False, asyncio.get_running_loop()
+        for _ in range(_ACCEPTED_AT_ONCE):
+            if self.is_closing:
+                return
+            try:
+                client, _ = listener.accept()
+            except OSError:  # The backlog is empty, or libuv will run into the same error.
+                return
+            task = loop.create_task(self._connect(client))
+            self._connecting.add(task)
+            task.add_done_callback(self._connecting.discard)
+
+    async def _connect(self, client: socket.socket) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                partial(HttpConnection, self), client
+            )
+        except OSError:  # The client has already disconnected.
+            client.close()
 
     def start_tls(
         self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
@@ -134,6 +171,7 @@ class HttpServer:
         if self._tls_listener is not None:
             self._tls_listener.close()
         deadline_s = asyncio.get_running_loop().time() + STOP_S
+        await asyncio.gather(*self._connecting)
         while self.connections and asyncio.get_running_loop().time() < deadline_s:
             for connection in list(self.connections):
                 connection.close()

@@ -36,6 +36,7 @@ from waypost._server.catalog.tables.services import is_orphan, key_of
 from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
 from waypost._server.interop.nacos.names import DEFAULT_GROUP
 from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
@@ -170,22 +171,25 @@ class NacosApi(HttpApi[_Route]):
         return self._view.host_list(given.name(), PRINCIPAL.get())
 
     async def _service_info(self, given: NacosParameters) -> object:
-        info = self._list(given).service_info(given.clusters, given.healthy_only)
+        await (hosts := self._list(given)).prepare()
+        info = hosts.service_info(given.clusters, given.healthy_only)
         return info | {"name": given.name().grouped, "cacheMillis": POLL_MS}
 
     async def _hosts(self, given: NacosParameters) -> object:
-        return self._list(given).hosts(given.cluster_name, given.healthy_only)
+        await (hosts := self._list(given)).prepare()
+        return hosts.hosts(given.cluster_name, given.healthy_only)
 
     async def _all_hosts(self, given: NacosParameters) -> list[ListedHost]:
         """List a service's instances for the admin API, including disabled instances."""
-        hosts = [host_of(given.name(), record) for record in self._list(given).records()]
+        name, records = given.name(), await self._list(given).records()
+        hosts = [host_of(name, record) async for record in cooperatively(records)]
         hosts = [host for host in hosts if given.cluster_name in ("", host.cluster_name)]
         return [host for host in hosts if host.healthy or not given.healthy_only]
 
     async def _host(self, given: NacosParameters) -> object:
         name = given.name()
         wanted = id_of(name, given.host())
-        for host in await self._all_hosts(given):
+        async for host in cooperatively(await self._all_hosts(given)):
             if id_of(name, host) == wanted:
                 return host
         raise _unknown(given)

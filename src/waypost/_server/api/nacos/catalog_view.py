@@ -5,6 +5,7 @@ list is encoded once for all clients, and after a change only the affected hosts
 Draining instances are omitted, just as Nacos omits disabled instances.
 """
 
+import asyncio
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable
@@ -21,10 +22,17 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.registry.chunking import (
+    Steps,
+    at_once,
+    batches,
+    cooperatively,
+    in_slices,
+    is_large,
+)
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid
-from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
+from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, Revision, ServiceName
 
 POLL_MS: Final = 3_000
 """The interval at which HTTP clients are asked to poll for changes.
@@ -125,6 +133,9 @@ class HostList:
         self._budget = budget
         self._stamp_ms = 0
         self._push_id = next(push_ids)
+        self._preparing = asyncio.Lock()
+        self.revision: Revision = 0
+        """The revision of the log that the hosts reflect."""
         self.clear()
 
     def clear(self) -> None:
@@ -141,6 +152,28 @@ class HostList:
     def is_gone(self) -> bool:
         """Whether the service has no instances."""
         return not any(map(self.reads.catalog.service_revision, self.services))
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the hosts reflect every change to the service."""
+        return self._revisions == list(map(self.reads.catalog.service_revision, self.services))
+
+    @property
+    def is_costly(self) -> bool:
+        """Whether ``prepare`` must be awaited before the hosts are read."""
+        return not self.is_current and is_large(self._rows())
+
+    async def prepare(self) -> None:
+        """Encode the changed hosts of a large service in time slices.
+
+        Afterwards, the hosts are at least as recent as the call. Smaller services are encoded when
+        they are read.
+        """
+        if self.is_costly:
+            needed = self.reads.catalog.revision
+            async with self._preparing:
+                if self._catalog_revision < needed:
+                    await in_slices(self._encode_changes())
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
         """Return the hosts as a JSON array.
@@ -206,9 +239,10 @@ class HostList:
             self._keep(clusters, self._stamp_ms, payload)
         return push_id, payload
 
-    def records(self) -> list[Record]:
+    async def records(self) -> list[Record]:
         """Return all instances of the service, including draining ones."""
-        return [each for each in map(unpack, self._rows()) if self._includes(each.instance)]
+        records = cooperatively(map(unpack, self._rows()))
+        return [each async for each in records if self._includes(each.instance)]
 
     def _keep(self, key: object, time: int, payload: bytes) -> None:
         if len(self._payloads) >= _PAYLOADS_MAX:
@@ -224,21 +258,33 @@ class HostList:
         return [row for service in self.services for row in self.reads.catalog.rows(service)]
 
     def _refresh(self) -> None:
-        catalog = self.reads.catalog
-        if catalog.revision == self._catalog_revision:
+        if self.reads.catalog.revision == self._catalog_revision:
             return
-        self._catalog_revision = catalog.revision
+        if self.is_current:
+            self._catalog_revision, self.revision = self.reads.catalog.revision, self.reads.revision
+        elif self._hosts is None or not is_large(self._rows()):
+            at_once(self._encode_changes())
+
+    def _encode_changes(self) -> Steps[None]:
+        catalog, known, by_row = self.reads.catalog, self._by_row, dict[Row, _EncodedHost | None]()
+        began, revision = catalog.revision, self.reads.revision
         revisions = [catalog.service_revision(each) for each in self.services]
-        if revisions == self._revisions:
-            return
-        self._revisions, known = revisions, self._by_row
-        self._by_row = {row: known.get(row) or self._encode(unpack(row)) for row in self._rows()}
-        hosts = list(filter(None, self._by_row.values()))
+        for batch in batches(self._rows()):
+            by_row |= {row: known.get(row) or self._encode(unpack(row)) for row in batch}
+            yield
+        hosts = list(filter(None, by_row.values()))
         # If no instance is healthy, report suspect instances as healthy. The other APIs use the
         # same fallback.
         if not any(host.healthy for host in hosts):
-            trusted = [msgspec.structs.replace(each, suspect=False) for each in self.records()]
-            hosts = list(filter(None, map(self._encode, trusted)))
+            hosts = []
+            for batch in batches(by_row):
+                trusted = (msgspec.structs.replace(unpack(row), suspect=False) for row in batch)
+                hosts += filter(None, map(self._encode, trusted))
+                yield
+        if self._catalog_revision > began:
+            return  # The service has shrunk meanwhile, and a reader has encoded it.
+        self._catalog_revision, self.revision = began, revision
+        self._revisions, self._by_row = revisions, by_row
         if hosts != self._hosts:
             self._hosts, self._push_id = hosts, next(push_ids)
             # Advance the timestamp, so that two changes in the same millisecond get different

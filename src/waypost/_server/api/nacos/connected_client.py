@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from waypost._protocol.commands import Attach, Detach, Outcome, encode_part
 from waypost._server.api.nacos import configs, payloads
-from waypost._server.api.nacos.catalog_view import page_of
+from waypost._server.api.nacos.catalog_view import HostList, page_of
 from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection
 from waypost._server.api.nacos.logins import token_hash_of
 from waypost._server.api.nacos.payloads import InstanceRequest, Message, success
@@ -85,6 +85,7 @@ _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
 _REGISTERED: Final = success(InstanceRequest, type="registerInstance")
+_NAMING_READS: Final = (payloads.ServiceQueryRequest, payloads.SubscribeServiceRequest)
 _NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
 _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 
@@ -245,11 +246,10 @@ class ConnectedClient(GrpcConnection):
         if kind is payloads.HealthCheckRequest:
             return _HEALTHY
         principal = self._principal_of(token)
-        if type(request) is payloads.ServiceQueryRequest:
+        if isinstance(request, _NAMING_READS):
             hosts = self._server.view.host_list(request.name(), principal)
-            return hosts.query_response(request.cluster or "", bool(request.healthy_only))
-        if type(request) is payloads.SubscribeServiceRequest:
-            return self._subscribe(self._subscriber, request, principal)
+            if not hosts.is_costly:
+                return self._read(request, hosts, principal)
         if type(request) is payloads.ConfigQueryRequest:
             return success(kind, **configs.query(self._server.registry, request, principal))
         # The HTTP/2 stream limit is not sufficient, so count the calls here too. HTTP/2 stops
@@ -284,7 +284,13 @@ class ConnectedClient(GrpcConnection):
         PRINCIPAL.set(principal)
         PROTOCOL.set(NACOS)
         try:
-            self.respond(call, success(type(request), **await self._perform(request, principal)))
+            if isinstance(request, _NAMING_READS):
+                hosts = self._server.view.host_list(request.name(), principal)
+                await hosts.prepare()
+                response = self._read(request, hosts, principal)
+            else:
+                response = success(type(request), **await self._perform(request, principal))
+            self.respond(call, response)
         except WaypostError as error:
             self._refuse(call, type(request), error)
         except Exception:
@@ -331,13 +337,18 @@ class ConnectedClient(GrpcConnection):
                 raise payloads.NotServed("This message must be sent on the bidirectional stream.")
         return {}
 
-    def _subscribe(
+    def _read(
         self,
-        client: Subscriber,
-        request: payloads.SubscribeServiceRequest,
+        request: payloads.ServiceQueryRequest | payloads.SubscribeServiceRequest,
+        hosts: HostList,
         principal: Principal | None,
     ) -> bytes:
-        hosts = self._server.view.host_list(request.name(), principal)
+        """Handle a query for a service, or a change to a subscription."""
+        if isinstance(request, payloads.ServiceQueryRequest):
+            return hosts.query_response(request.cluster or "", bool(request.healthy_only))
+        client = self._subscriber
+        if client is None or self.is_closed:
+            raise payloads.NotSetUp("Connection is unregistered.")
         clusters = request.clusters or ""
         info, key = hosts.service_info(clusters), (hosts.name, clusters)
         if request.subscribe:

@@ -15,6 +15,7 @@ Source: ``doc/PROTOCOL-HTTP2.md`` in the gRPC repository.
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 from typing import Final, cast
 
@@ -23,6 +24,7 @@ import ngh2
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX, write_to_tls
+from waypost._server.registry.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
 
 log = logging.getLogger("waypost.api.nacos")
@@ -45,6 +47,8 @@ _BATCH_SIZE: Final = 64
 
 With a larger batch, the first request in the batch would wait longer for its response.
 """
+_PARSED_AT_ONCE: Final = 16 << 10
+"""The number of bytes to parse in one step. They hold about a hundred small requests."""
 _UNARY: Final = (b":path", b"/Request/request")
 _STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -67,12 +71,13 @@ class Stages:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._received: list[tuple[GrpcConnection, bytes]] = []
+        self._scheduler = scheduler()
+        self._received = deque[tuple[GrpcConnection, bytes]]()
         self._sending: dict[GrpcConnection, None] = {}
 
     def receive(self, connection: "GrpcConnection", data: bytes) -> None:
         if not self._received:
-            self._loop.call_soon(self._handle_all)
+            self._scheduler.defer(self._handle_some, Priority.URGENT)
         self._received.append((connection, data))
 
     def send(self, connection: "GrpcConnection") -> None:
@@ -80,15 +85,21 @@ class Stages:
             self._loop.call_soon(self._send_all)
         self._sending[connection] = None
 
-    def _handle_all(self) -> None:
-        received, self._received = self._received, []
-        for start in range(0, len(received), _BATCH_SIZE):
-            group = received[start : start + _BATCH_SIZE]
+    def _handle_some(self) -> None:
+        received = self._received
+        while received:
+            group, size = list[tuple[GrpcConnection, bytes]](), 0
+            while received and len(group) < _BATCH_SIZE and size < _PARSED_AT_ONCE:
+                group.append(received.popleft())
+                size += len(group[-1][1])
             for connection, data in group:
                 connection.parse(data)
             for connection, _ in group:
                 connection.take_events()
             self._send_all()
+            if received and not self._scheduler.has_time():
+                self._scheduler.defer(self._handle_some, Priority.URGENT)
+                return
 
     def _send_all(self) -> None:
         sending, self._sending = self._sending, {}
@@ -111,6 +122,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._unread: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_paused = False
+        self._unparsed = 0
+        """The number of chunks that are queued in ``Stages``."""
+        self._is_throttled = False
+        """True if reading is paused until the queued chunks have been parsed."""
         self._handling: dict[int, int] = {}
         """The sizes of the large messages whose calls have no response yet, by call id."""
         self.client_info: ClientInfo
@@ -216,10 +231,20 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     def data_received(self, data: bytes) -> None:
         self.last_contact_ns = self._clock()
-        self._stages.receive(self, data)
+        for at in range(0, len(data) or 1, _PARSED_AT_ONCE):
+            self._unparsed += 1
+            self._stages.receive(self, data[at : at + _PARSED_AT_ONCE])
+        if self._unparsed > 1 and not self.is_closed:
+            self._is_throttled = True
+            self._transport.pause_reading()
 
     def parse(self, data: bytes) -> None:
+        self._unparsed -= 1
         try:
+            if self._is_throttled and not self._unparsed:
+                self._is_throttled = False
+                if not (self._is_paused or self._transport.is_closing()):
+                    self._transport.resume_reading()
             self._http2.receive_data(data)
             if self._http2.want_write:
                 self._stages.send(self)

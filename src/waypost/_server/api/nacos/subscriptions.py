@@ -53,6 +53,7 @@ class Pusher:
         while self._due:
             due, self._due = self._due, {}
             async for subscription in cooperatively(due):
+                await subscription.prepare()
                 subscription.client.send(subscription)
             await asyncio.sleep(_GATHER_S)
 
@@ -83,6 +84,10 @@ class PushSubscription(ABC):
     @abstractmethod
     def next_push(self) -> tuple[str, bytes]:
         """Return the id and payload of the next push."""
+
+    async def prepare(self) -> None:
+        """Do the slow part of ``next_push`` in time slices."""
+        return
 
     def confirm(self) -> None:
         """Record that the client has received the most recent push."""
@@ -116,9 +121,16 @@ class ServiceSubscription(PushSubscription):
         while self._watchers:
             self._reads.end_watch(self._watchers.pop())
 
+    async def prepare(self) -> None:
+        if self.is_due:
+            await self._hosts.prepare()
+
     def next_push(self) -> tuple[str, bytes]:
-        self._revision = self._reads.revision
-        return self._hosts.push(self._clusters)
+        push = self._hosts.push(self._clusters)
+        self._revision = self._hosts.revision
+        if not self._hosts.is_current:  # The service changed while the push was prepared.
+            self.changed()
+        return push
 
     def confirm(self) -> None:
         for watcher in self._watchers:

@@ -15,15 +15,18 @@ from waypost._limits import WEIGHT_MAX
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
-from waypost._protocol.queries import select
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
+from waypost._server.api.http_server.app import AsgiResponse, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
+from waypost._server.catalog.rows import pack, unpack
 from waypost._server.registry.auth.principals import require_request
+from waypost._server.registry.chunking import json_array
 from waypost._server.registry.diagnostics.history import NOW_MS
+from waypost._server.registry.reads.response_cache import select_in_slices
 from waypost.errors import Rejected
 from waypost.model import Query, Revision, validate_service
 
@@ -150,12 +153,13 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(await call.registry.diagnostics.history(request))
 
 
-async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
+async def service_at(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
     at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
     past = await call.registry.diagnostics.service_at(call.service, at_ms)
-    return json_response(
-        PastInstances([*map(instance_view, select(past.records, query))], past.uncertain)
-    )
+    rows = await select_in_slices(map(pack, past.records), query)
+    views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
+    end = b'],"uncertain":%b}' % msgspec.json.encode(past.uncertain)
+    return response_of(await json_array(views, b'{"instances":[', end), b"application/json", [])
 
 
 def _time_parameter(call: Call, name: str, default_ms: int) -> int:

@@ -14,13 +14,14 @@ See gRFC A27 (xDS-based global load balancing) and Envoy's ``endpoint_components
 
 import ipaddress
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
-from waypost.model import Record, resolvable
+from waypost._server.registry.chunking import Steps
+from waypost.model import Record, is_pickable, resolvable
 
 HEALTHY: Final = 1
 UNHEALTHY: Final = 2
@@ -53,35 +54,40 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     """The site, which is sent as the xDS region. It is empty for the local site."""
 
 
-def localities_of(records: Collection[Record]) -> list[Locality]:
+def localities_of(records: Iterable[Record]) -> Steps[list[Locality]]:
     """Group the instances of a service into localities, in a deterministic order."""
-    endpoints = endpoints_of(records)
     groups: dict[tuple[str, str, int], list[XdsEndpoint]] = {}
-    for endpoint in endpoints:
+    for endpoint in (yield from endpoints_of(records)):
         groups.setdefault((endpoint.site, endpoint.zone, endpoint.weight), []).append(endpoint)
-    bare = _commonest(endpoints)
-    return [
-        Locality(
-            zone,
-            "" if bare[zone] == weight else f"weight-{weight}",
-            # Use a weight of at least 1, because clients ignore a locality with weight 0.
-            sum(e.weight for e in members if e.health == HEALTHY) or 1,
-            tuple(members),
-            site,
-        )
-        for (site, zone, weight), members in sorted(groups.items())
-    ]
+        yield
+    bare, localities = _commonest(groups), list[Locality]()
+    for site, zone, weight in sorted(groups):
+        members = groups[site, zone, weight]
+        sub_zone = "" if bare[zone] == weight else f"weight-{weight}"
+        # Use a weight of at least 1, because clients ignore a locality with weight 0.
+        total = sum(each.weight for each in members if each.health == HEALTHY) or 1
+        localities.append(Locality(zone, sub_zone, total, tuple(members), site))
+        yield
+    return localities
 
 
-def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
+def endpoints_of(records: Iterable[Record]) -> Steps[list[XdsEndpoint]]:
     """Return one endpoint per address, ordered by instance id.
 
     Instances that are still starting or have a host name instead of an IP address are omitted.
     """
-    used = {record.instance.id for record in resolvable(records)}
+    by_id: dict[str, Record] = {}
+    has_pickable = False
+    for record in records:
+        by_id[record.instance.id] = record
+        has_pickable = has_pickable or is_pickable(record)
+        yield
     by_address: dict[tuple[str, int], tuple[int, Record]] = {}
-    for record in sorted(records, key=_id):
-        health = HEALTHY if record.instance.id in used else _unused(record)
+    for key in sorted(by_id):
+        yield
+        record = by_id.pop(key)
+        is_used = is_pickable(record) if has_pickable else resolvable([record])
+        health = HEALTHY if is_used else _unused(record)
         host = numeric(record.instance.host)
         if not health or not host:
             continue
@@ -92,12 +98,12 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
         if other is None or (-health, record.revision) > (-other[0], other[1].revision):
             by_address[address] = (health, record)
     weights = _weights([record.instance.weight for _, record in by_address.values()])
-    return [
-        XdsEndpoint(host, port, weight, health, record.instance.zone, record.site)
-        for ((host, port), (health, record)), weight in zip(
-            by_address.items(), weights, strict=True
-        )
-    ]
+    endpoints: list[XdsEndpoint] = []
+    for address, weight in zip(list(by_address), weights, strict=True):
+        yield
+        health, record = by_address.pop(address)
+        endpoints.append(XdsEndpoint(*address, weight, health, record.instance.zone, record.site))
+    return endpoints
 
 
 @name_cache(32_768)
@@ -138,15 +144,11 @@ def _weights(declared: list[float | None]) -> list[int]:
     return [max(1, round(weight * factor)) for weight in weights]
 
 
-def _commonest(endpoints: Iterable[XdsEndpoint]) -> dict[str, int]:
+def _commonest(groups: dict[tuple[str, str, int], list[XdsEndpoint]]) -> dict[str, int]:
     counts: dict[str, Counter[int]] = {}
-    for endpoint in endpoints:
-        counts.setdefault(endpoint.zone, Counter())[endpoint.weight] += 1
+    for (_, zone, weight), members in groups.items():
+        counts.setdefault(zone, Counter())[weight] += len(members)
     return {
         zone: min(weights, key=lambda weight: (-weights[weight], weight))
         for zone, weights in counts.items()
     }
-
-
-def _id(record: Record) -> str:
-    return record.instance.id

@@ -14,6 +14,7 @@ See gRFC A27, A28 and A42, Envoy's v3 API, and "Eventual consistency considerati
 protocol specification.
 """
 
+import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Iterable
@@ -23,11 +24,12 @@ from typing import Any, Final
 import msgspec
 
 from waypost._protocol.name_caches import name_cache
-from waypost._server.api.xds.endpoints import Locality, XdsEndpoint, localities_of, numeric
+from waypost._server.api.xds.endpoints import XdsEndpoint, localities_of, numeric
 from waypost._server.api.xds.names import name_of, service_of
 from waypost._server.interop import protobuf
+from waypost._server.registry.chunking import Steps, at_once, in_slices, is_large
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost.model import Record, ServiceName
+from waypost.model import Record, Revision, ServiceName
 
 Kind = str
 """The type URL of a resource type."""
@@ -91,7 +93,10 @@ def encode_resource(
     kind: Kind, name: str, service: ServiceName, records: Collection[Record]
 ) -> Resource:
     """Encode a service's resource of the given type, under the name that the client requested."""
-    value = _ENCODERS[kind](name, service, records)
+    return _resource(kind, name, _ENCODERS[kind](name, service, records))
+
+
+def _resource(kind: Kind, name: str, value: bytes) -> Resource:
     body = protobuf.message(1, kind.encode()) + protobuf.message(2, value)
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
     return Resource(name, version, body)
@@ -168,18 +173,21 @@ def _cluster(name: str, service: ServiceName, _: Collection[Record]) -> bytes:
 
 
 def _assignment(name: str, _: ServiceName, records: Collection[Record]) -> bytes:
-    localities = [_locality(locality) for locality in localities_of(records)]
-    return _encoded(_Assignment(cluster_name=name)) + b"".join(localities)
+    return _encoded(_Assignment(cluster_name=name)) + at_once(_localities(records))
 
 
-def _locality(locality: Locality) -> bytes:
-    """Encode one entry of a ``ClusterLoadAssignment``'s ``endpoints`` field."""
-    message = _Locality(
-        locality={"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone},
-        load_balancing_weight={"value": locality.weight},
-    )
-    endpoints = b"".join(map(_endpoint, locality.endpoints))
-    return protobuf.message(2, _encoded(message) + endpoints)
+def _localities(records: Iterable[Record]) -> Steps[bytes]:
+    """Encode a ``ClusterLoadAssignment``'s ``endpoints`` field."""
+    encoded: list[bytes] = []
+    for locality in (yield from localities_of(records)):
+        place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
+        message = _Locality(locality=place, load_balancing_weight={"value": locality.weight})
+        parts = [_encoded(message)]
+        for endpoint in locality.endpoints:
+            parts.append(_endpoint(endpoint))
+            yield
+        encoded.append(protobuf.message(2, b"".join(parts)))
+    return b"".join(encoded)
 
 
 @name_cache(_ENDPOINT_CACHE_MAX)
@@ -204,6 +212,35 @@ class ResourceCache:
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
         self._warned: set[ServiceName] = set()
+        self._prepared: dict[ServiceName, tuple[Revision | None, bytes]] = {}
+        """The revision and the encoded localities of each large service, as of ``prepare``."""
+        self._preparing = asyncio.Lock()
+
+    async def prepare(self, kind: Kind, name: str) -> None:
+        """Encode a resource ahead of ``find``, in time slices if its service is large.
+
+        If a large service changes meanwhile, ``find`` returns the earlier state, and
+        ``is_outdated`` returns True.
+        """
+        service = service_of(name)
+        if self._catalog().service(service) is None or (kind, name) in self._cache.get(service, ()):
+            return
+        if kind == EDS and is_large(self._catalog().rows(service)):
+            before = self._prepared.get(service)
+            async with self._preparing:
+                catalog = self._catalog()
+                # If another stream has prepared the service meanwhile, that is recent enough.
+                if self._prepared.get(service) is before and (not before or self.is_outdated(name)):
+                    revision = catalog.service_revision(service)
+                    encoded = await in_slices(_localities(catalog.records(service)))
+                    self._prepared[service] = revision, encoded
+        self.find(kind, name)
+
+    def is_outdated(self, name: str) -> bool:
+        """Return True if the endpoints of a large service have changed since they were prepared."""
+        service = service_of(name)
+        prepared = self._prepared.get(service)
+        return prepared is not None and prepared[0] != self._catalog().service_revision(service)
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is not a valid service name.
@@ -216,21 +253,33 @@ class ResourceCache:
         service = service_of(name)
         if not service:
             return None
-        records = self._catalog().service(service)
+        catalog = self._catalog()
         # Don't cache resources for unknown services, because clients can request any number of
         # names.
-        if records is None:
+        if catalog.service(service) is None:
+            self._prepared.pop(service, None)
             return encode_resource(kind, name, service, ())
         cached = self._cache.setdefault(service, {})
         found = cached.get((kind, name))
         if found is None:
-            found = encode_resource(kind, name, service, records.values())
-            is_short = len(name) <= len(name_of(service)) + len(":65535")
-            if is_short and len(cached) < _NAMES_PER_SERVICE_MAX:
+            found = (
+                self._endpoints(name) if kind == EDS else encode_resource(kind, name, service, ())
+            )
+            if len(cached) < _NAMES_PER_SERVICE_MAX and not (
+                kind == EDS and self.is_outdated(name)
+            ):
                 cached[kind, name] = found
-            if kind == EDS:
-                self._warn_unreachable(service, [r.instance.host for r in records.values()])
         return found
+
+    def _endpoints(self, name: str) -> Resource:
+        service, catalog = service_of(name), self._catalog()
+        if service in self._prepared and is_large(catalog.rows(service)):
+            head = _encoded(_Assignment(cluster_name=name))
+            return _resource(EDS, name, head + self._prepared[service][1])
+        self._prepared.pop(service, None)
+        records = (catalog.service(service) or {}).values()
+        self._warn_unreachable(service, [record.instance.host for record in records])
+        return encode_resource(EDS, name, service, records)
 
     def lists(self, name: str) -> bool:
         """Return True if the name is the canonical name of a service that has instances."""
@@ -248,10 +297,13 @@ class ResourceCache:
     def forget(self, services: Iterable[ServiceName]) -> None:
         for service in services:
             self._cache.pop(service, None)
+            if service in self._prepared and self._catalog().service(service) is None:
+                del self._prepared[service]
 
     def forget_all(self) -> None:
         """Clear the cache."""
         self._cache.clear()
+        self._prepared.clear()
 
     def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
         """Return a view of this cache that only exposes the services visible in ``catalog``."""

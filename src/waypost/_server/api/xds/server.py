@@ -23,8 +23,10 @@ from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
+from waypost._server.api.xds.names import service_of
+from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.sotw import SotwStream
-from waypost._server.api.xds.stream import Source
+from waypost._server.api.xds.stream import Response, Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
 from waypost._server.pki.client_certificates import ClientCertificates
@@ -33,8 +35,10 @@ from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX, UNREAD_BYTES_MAX
+from waypost._server.registry.chunking import cooperatively, pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.scheduler import Priority
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable, WaypostError
 
@@ -279,6 +283,7 @@ class _StreamHandler:
             data = cast("object", await self._context.read())
             if not isinstance(data, bytes):
                 return  # The client closed its side of the stream.
+            await pause(Priority.INPUT)
             await self._receive(data)
             self._due.set()
 
@@ -307,12 +312,28 @@ class _StreamHandler:
         while True:
             self._check_principal()
             self._due.clear()
-            while (response := self.stream.take()) is not None:
+            while (response := await self._take()) is not None:
                 self._server.streams.responses += 1
                 size = sum(len(resource.body) for resource in response.resources)
                 async with _room_for(size, self._client_info):
                     await self._context.write(encode(response, self._server.version))
             await self._due.wait()
+
+    async def _take(self) -> Response | None:
+        """Encode the pending resources in time slices, and return the next response."""
+        cache = self._server.streams.cache
+        async for kind, name in cooperatively(self.stream.due()):
+            await cache.prepare(kind, name)
+        self._check_principal()
+        outdated = [
+            service_of(name)
+            for kind, name in self.stream.due()
+            if kind == EDS and cache.is_outdated(name)
+        ]
+        response = self.stream.take()
+        if self.stream.touch(outdated):
+            self._due.set()
+        return response
 
     def _check_principal(self) -> None:
         """Raise an error if the client's access has changed since the stream was opened."""

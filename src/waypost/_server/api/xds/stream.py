@@ -218,6 +218,11 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         for subscription in self._subscriptions.values():
             subscription.touch_all(self._source)
 
+    def due(self) -> list[tuple[Kind, str]]:
+        """Return the resources that ``take`` may have to encode."""
+        ready = [each for each in self._subscriptions.values() if each.outstanding is None]
+        return [(each.kind, name) for each in ready for name in each.dirty]
+
     def take(self) -> Response | None:
         """Return the next response to send, or None if there is nothing to send."""
         for kind in IN_ORDER:

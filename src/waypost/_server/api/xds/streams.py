@@ -10,7 +10,7 @@ Every change is passed to the ``touch`` method of every open stream.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
 
 from waypost._server.api.xds.delta import DeltaStream
@@ -21,6 +21,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.reads.watches import ALL, ChangeBatch
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName
@@ -190,12 +191,15 @@ class XdsStreams:
     def _begin_round(self) -> None:
         if not self._is_in_round:
             self._is_in_round = True
-            self._loop.call_soon(self._round)
+            self._loop.call_soon(scheduler().run, self._round())
 
-    def _round(self) -> None:
+    def _round(self) -> Iterator[None]:
         services, self._changed = self._changed, {}
         to_wake, self._to_wake = self._to_wake, {}
-        to_wake.update((each, None) for each in self._open if each.stream.touch(services))
+        for each in list(self._open):
+            yield
+            if each.stream.touch(services):
+                to_wake[each] = None
         self._wake(deque(to_wake), self._loop.time())
 
     def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:

@@ -121,7 +121,7 @@ class ResponseCache:
 
         async def build() -> tuple[list[Row], int]:
             revision = catalog.service_revision(service)
-            chosen = await _select(catalog.rows(service), query)
+            chosen = await select_in_slices(catalog.rows(service), query)
             if query.is_plain and revision and self._catalog.service_revision(service) == revision:
                 self._native[service] = encode(True) + encode(list(map(msgspec.Raw, chosen)))
             return chosen, len(key[1]) + sum(map(len, chosen))
@@ -139,8 +139,8 @@ class ResponseCache:
         return True, select(instances.values(), query)
 
 
-async def _select(rows: list[Row], query: Query) -> list[Row]:
-    """Compute ``select`` in time slices."""
+async def select_in_slices(rows: Iterable[Row], query: Query) -> list[Row]:
+    """Return the rows that ``select`` would choose, working in time slices."""
     trusted, suspect = list[tuple[str, Row]](), list[tuple[str, Row]]()
     async for batch in cooperatively(batches(rows)):
         for record in select(map(unpack, batch), query):

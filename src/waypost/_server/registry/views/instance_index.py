@@ -5,12 +5,14 @@ each lookup verifies that the instance still has the property.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator
+from itertools import islice
 from typing import Final, Generic, TypeVar
 
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.watches import ChangeBatch
+from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceKey, Record
 
@@ -20,6 +22,8 @@ _SPARE: Final = 1_024
 
 This allowance prevents frequent rebuilds of a small index.
 """
+_INDEXED_AT_ONCE: Final = 2_000
+"""The number of instances that a synchronous lookup indexes itself, which takes about 10 ms."""
 
 
 class InstanceIndex(Generic[_Key]):
@@ -44,21 +48,30 @@ class InstanceIndex(Generic[_Key]):
         self._added = 0
         """The number of instances indexed since the last rebuild, including removed instances."""
         self._building = self._build()
-        self._is_built = False
+        self._has_begun = False
 
     async def find(self, key: _Key) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
-        while not self._is_built:  # A snapshot restarts the build.
-            async for _ in cooperatively(self._building):
+        building = None
+        while building is not self._building:  # A snapshot restarts the build.
+            building = self._building
+            async for _ in cooperatively(building):
                 pass
         places = await sorted_cooperatively(self._places(key))
         records = (self._verified(key, place) for place in places)
         return [record async for record in cooperatively(records) if record is not None]
 
     def find_at_once(self, key: _Key) -> list[Record]:
-        """Return the matching instances synchronously, building the index first if necessary."""
-        for _ in self._building:
-            pass
+        """Return the matching instances synchronously.
+
+        If the index must be built first and the catalog is large, the build continues in later time
+        slices, and the result is incomplete until the build has finished.
+        """
+        if not self._has_begun:
+            self._has_begun = True
+            for _ in islice(self._building, _INDEXED_AT_ONCE):
+                pass
+            scheduler().run(self._building)
         records = (self._verified(key, place) for place in sorted(self._places(key)))
         return [record for record in records if record is not None]
 
@@ -108,7 +121,6 @@ class InstanceIndex(Generic[_Key]):
                 yield
                 if building is not self._building:
                     return
-        self._is_built = True
 
     def _add(self, record: Record) -> None:
         are_new = [self._hint(key, key_of(record)) for key in self._keys_of(record)]
