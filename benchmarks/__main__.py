@@ -14,6 +14,9 @@ consul    writes through the Consul API, compared with Consul if it is installed
 nacos     the Nacos API: throughput, a push to 1,000 clients, and memory use with 10,000 clients
 checks    the cost and the failure detection time of 10,000 health checks
 apis      reads through the Consul API, and the cost of thousands of idle blocking queries
+stalls    the longest event loop iteration of every operation, with 50,000 instances
+blocking_queries
+          10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
 calls     the CPU overhead of calling a service by name, for each client library
 console   history queries and the web console on a large registry (requires Chromium)
@@ -43,6 +46,8 @@ NAMES = (
     "consul",
     "nacos",
     "checks",
+    "stalls",
+    "blocking_queries",
     "micro",
     "calls",
     "console",

@@ -168,7 +168,7 @@ class ApiClients:
         for line, body in OVER_HTTP.items():
             yield line, partial(self.http, line, body)
         for question in DNS:
-            yield f"DNS {question}", partial(self._look_up, question)
+            yield f"DNS {question}", partial(self.look_up, question)
         if self._xds:
             yield "xDS endpoints", self._endpoints
 
@@ -214,7 +214,7 @@ class ApiClients:
             while response.read(1 << 20):
                 pass
 
-    def _look_up(self, question: str) -> None:
+    def look_up(self, question: str) -> None:
         host, port = self._dns
         request = message.make_query(*question.split(), use_edns=0)
         assert query.udp(request, host, 60, port).answer, question

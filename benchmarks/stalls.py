@@ -59,22 +59,23 @@ def _host(number: int) -> str:
     return f"127.{2 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
 
 
-def costly(clients: ApiClients, server: Server) -> Operations:
+def costly(clients: ApiClients, server: Server, count: int) -> Operations:
     """Yield filtered queries, and requests that arrive in large numbers at once."""
     for path in _QUERIES.split():
         yield f"GET {path}", partial(clients.http, f"GET {path}")
+    yield "DNS for a tag", partial(clients.look_up, "http.ten.service.waypost SRV")
     filtered = wire.Resolve("ten", Query(tags=("http",)))
     yield "native resolve with a filter", partial(clients.native, wire.RESOLVE, filtered)
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
     status = encode_frame(wire.STATUS, 2, wire.encode(None))
-    frames = hello + status * PIPELINED + encode_frame(wire.PING, 0x7F7F7F7F)
+    frames = hello + status * min(count, PIPELINED) + encode_frame(wire.PING, 0x7F7F7F7F)
     yield (
         "pipelined native requests",
         partial(_pipeline, server.native_address, frames, b"\x7f" * 4),
     )
     get = b"GET /v1/health/service/none HTTP/1.1\r\nHost: localhost\r\n\r\n"
     last = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
-    requests = get * PIPELINED + last
+    requests = get * min(count, PIPELINED) + last
     yield "pipelined HTTP requests", partial(_pipeline, server.http_address, requests, b"alive")
 
 
@@ -119,7 +120,9 @@ async def stalls_ms(shape: str, count: int, only: str = "") -> dict[str, float]:
         clients = ApiClients(server.native_address, server.http_address, *addresses)
         await asyncio.to_thread(clients.__enter__)
         found: dict[str, float] = {}
-        for name, operation in chain(clients.short(), clients.long(), costly(clients, server)):
+        for name, operation in chain(
+            clients.short(), clients.long(), costly(clients, server, count)
+        ):
             if only in name:
                 # A native connection that stays idle during long operations would be closed.
                 if name in ("native list", "native resolve with a filter"):

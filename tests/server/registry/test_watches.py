@@ -1,6 +1,7 @@
 """Watchers receive every change once and in order, and slow watchers get the latest state."""
 
 import asyncio
+from collections.abc import Iterator
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -282,3 +283,33 @@ async def test_a_watch_that_is_ahead_is_not_taken_back_by_bookmarks_or_for_being
     for version in ("3", "4"):
         world.apply(register("orders", 1, version))
     assert reader.revisions == [3, 3, 4]
+
+
+@given(st.lists(st.sampled_from(["change", "step", "step", "watch", "bookmark"]), max_size=60))
+def test_rounds_that_are_split_deliver_every_change_once_and_in_order(actions: list[str]) -> None:
+    world, rounds, readers = World(), list[Iterator[None]](), list[Reader]()
+    world.watches = Watches(world.catalog, rounds.append)
+
+    def step() -> None:
+        for _ in (steps := rounds.pop(0)):
+            rounds.append(steps)
+            break
+
+    for number, action in enumerate(["watch", "watch", *actions]):
+        if action == "change":
+            world.apply(Register(Instance("a", f"i{number}", "127.0.0.1", 80)))
+        elif action == "watch":
+            readers.append(Reader())
+            world.watches.begin("a", readers[-1], 0, confirms=False)
+        elif action == "bookmark":
+            world.watches.bookmark()
+        elif rounds:
+            step()
+        for reader in readers:  # Each revision adds one instance.
+            assert len(reader.view) == reader.revisions[-1]
+    while rounds:
+        step()
+
+    for reader in readers:
+        assert reader.view == world.state("a")
+        assert reader.revisions == sorted(reader.revisions)
