@@ -1,5 +1,6 @@
-"""Elections and writes proceed at the pace of the disks, however slow the disks are."""
+"""Elections and writes proceed at the pace of the disks and links, however slow they are."""
 
+from collections import defaultdict
 from random import Random
 
 import pytest
@@ -12,7 +13,7 @@ from .hosts import Host
 
 MS = 1_000_000
 STEP_MS = 10
-"""The resolution of the clock, and the latency of each message."""
+"""The resolution of the clock."""
 
 pytestmark = pytest.mark.parametrize("engine", ["raft", "paxos"])
 
@@ -20,7 +21,10 @@ pytestmark = pytest.mark.parametrize("engine", ["raft", "paxos"])
 class Cluster:
     """Members whose disks each take a given time per sync."""
 
-    def __init__(self, engine: str, *sync_ms: int, seed: int = 0) -> None:
+    def __init__(self, engine: str, *sync_ms: int, seed: int = 0, link_ms: int = STEP_MS) -> None:
+        self._link_ms = link_ms
+        self.reads: list[int] = []
+        """The request ids of the confirmed reads."""
         self.sync_ms = dict(enumerate(sync_ms, 1))
         epoch = Epoch(1, 1, engine, {nid: Peer(str(nid), "") for nid in self.sync_ms}, 1, 1)
         random = Random(seed).random
@@ -31,7 +35,7 @@ class Cluster:
         self.leaders: list[int] = []
         """Every elected leader, in order."""
         self._leading: set[int] = set()
-        self._messages: list[tuple[int, int, Message]] = []
+        self._messages: defaultdict[int, list[tuple[int, int, Message]]] = defaultdict(list)
         self._syncs: dict[int, tuple[int, int]] = {}  # The start time and the number of writes.
         for host in self.hosts.values():
             host.boot(0)
@@ -44,15 +48,16 @@ class Cluster:
     def step(self) -> None:
         self.now_ms += STEP_MS
         now = self.now_ms * MS
-        messages, self._messages = self._messages, []
-        for src, dst, message in messages:
+        for src, dst, message in self._messages.pop(self.now_ms, ()):
             if dst in self.hosts:
                 self.core(dst).receive(now, src, message)
         for nid, host in self.hosts.items():
             if nid in self._syncs and self.now_ms - self._syncs[nid][0] >= self.sync_ms[nid]:
                 host.persist(now, self._syncs.pop(nid)[1])
             host.tick(now)
-            self._messages += [(nid, *each) for ready in host.drain(now) for each in ready.send]
+            for ready in host.drain(now):
+                self._messages[self.now_ms + self._link_ms] += [(nid, *each) for each in ready.send]
+                self.reads += [request_id for request_id, _ in ready.reads]
             if host.flying:
                 self._syncs.setdefault(nid, (self.now_ms, len(host.flying)))
         leading = {nid for nid in self.hosts if self.core(nid).status.role == "leader"}
@@ -123,3 +128,15 @@ def test_leader_stays_while_all_disks_hang(engine: str) -> None:
     cluster.commit(within_ms=100)
 
     assert cluster.leaders == [first]
+
+
+@pytest.mark.parametrize("link_ms", [50, 150])
+def test_follower_reads_on_slow_links(engine: str, link_ms: int) -> None:
+    cluster = Cluster(engine, 0, 0, 0, link_ms=link_ms)
+    follower = cluster.commit(within_ms=5000) % 3 + 1
+
+    cluster.core(follower).read(cluster.now_ms * MS, 7)
+    for _ in range(3):
+        cluster.commit(within_ms=1000)
+
+    assert cluster.reads == [7]

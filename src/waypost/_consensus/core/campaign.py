@@ -4,7 +4,7 @@ Only promises for the current ballot are stored, one per voter, so duplicates an
 earlier attempts are never counted.
 """
 
-from waypost._consensus.core.entry import Ballot, Index, Nid
+from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.messages import Promise
 
 
@@ -15,10 +15,11 @@ class Campaign:
     win.
     """
 
-    __slots__ = ("ballot", "commit", "is_pre", "overdue", "promises")
+    __slots__ = ("ballot", "began", "commit", "is_pre", "overdue", "promises")
 
-    def __init__(self, ballot: Ballot, commit: Index, *, is_pre: bool) -> None:
+    def __init__(self, ballot: Ballot, commit: Index, began: Ns, *, is_pre: bool) -> None:
         self.ballot = ballot
+        self.began = began
         self.commit = commit
         """The candidate's commit index when the election started.
 

@@ -9,6 +9,7 @@ durable. If an ack is lost, the next heartbeat triggers another.
 """
 
 from waypost._consensus.core.contract import RequestId
+from waypost._consensus.core.election_timeout import LONGEST
 from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid, Ns
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import Ack, Append, Read, ReadAt
@@ -147,7 +148,8 @@ class Follower:
         ):
             self._is_ack_due = self._is_ack_urgent = False
             state.send(self.leader, self._ack())
-        if number := self.pending_reads.next(state.now + state.settings.election):
+        # The response takes two round trips, which can exceed an election timeout on slow links.
+        if number := self.pending_reads.next(state.now + LONGEST * state.settings.election):
             state.send(self.leader, Read(self.ballot, number))
 
     def _ack(self) -> Ack:

@@ -226,7 +226,8 @@ class Roles(ABC):
         state = self._state
         journal = state.journal
         ballot = Ballot(state.epoch, max(state.seen.round, journal.promised.round) + 1, state.me)
-        earlier, self._campaign = self._campaign, Campaign(ballot, state.commit, is_pre=is_pre)
+        earlier = self._campaign
+        self._campaign = Campaign(ballot, state.commit, state.now, is_pre=is_pre)
         if is_pre and earlier is not None:
             self._campaign.overdue = earlier.overdue if earlier.is_pre else earlier
         self._status_is_due = True
@@ -276,6 +277,8 @@ class Roles(ABC):
         if len(campaign.promises) + own < state.quorum:
             return
         if not campaign.is_pre:
+            # On slow links, the first acks will take about as long as the promises did.
+            state.election_timeout.note_pause(state.now - campaign.began, state.now)
             self._elected(campaign)
         elif campaign.ballot.round > state.journal.promised.round:
             # Otherwise, this member has voted since the pre-vote began, and awaits the result.

@@ -12,11 +12,11 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import ReadIndexRequest
 from waypost._consensus.epochs.pending_requests import PendingRequests
 
-TIMEOUT_ELECTIONS = 2
+TIMEOUT_ELECTIONS = 5
 """The timeout of a read index request, as a multiple of the election timeout.
 
-A leader that has lost its quorum rejects pending reads after 1.5 election timeouts. This timeout is
-slightly longer, so that the rejection can arrive first.
+The response takes two round trips, which can exceed an election timeout on slow links. A leader
+that has lost its quorum rejects pending reads sooner, so the timeout only covers lost messages.
 """
 
 
