@@ -20,3 +20,6 @@ def test_timeouts_run_slowly_until_the_disk_counts_as_hung() -> None:
     assert extensions[1] == TICK_NS - TICK_NS // SLOWDOWN
     assert extensions[-1] == 0
     assert sum(extensions) < HUNG_NS
+    assert "waiting for a disk for 20 s" in log.hung_reason
+    log.tick(2 * HUNG_NS, 1, is_committing=True)
+    assert not log.hung_reason

@@ -430,6 +430,8 @@ class Node:
         elif not status.leader and status.role != "member":
             yield NodeProblem("NoQuorum", "critical", "The cluster has no leader.")
         yield from self._engine.problems()
+        if hung_reason := self.writes.slow_log.hung_reason:
+            yield NodeProblem("ComponentDown", "critical", hung_reason, "disk")
 
     def _describe_cut_off(self) -> str:
         if self.peers is not None and self.peers.removal:

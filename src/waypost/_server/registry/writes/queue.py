@@ -64,7 +64,7 @@ class WriteQueue:
         self._is_flush_due = False
         self._is_retry_due = False
         self._timers = timers
-        self._slow_log = SlowLog(clock())
+        self.slow_log = SlowLog(clock())
 
     def waiting(self) -> tuple[int, int]:
         """Return the number of pending commands and their total size in bytes."""
@@ -179,7 +179,7 @@ class WriteQueue:
         """
         is_committing = self._log is not None and self._log.is_committing
         revision = self._replica.catalog.revision
-        extension_ns = self._slow_log.tick(now_ns, revision, is_committing=is_committing)
+        extension_ns = self.slow_log.tick(now_ns, revision, is_committing=is_committing)
         self.forwarding.extend(extension_ns)
         self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
         return extension_ns

@@ -27,6 +27,17 @@ class SlowLog:
         self._ticked_ns = self._progressed_ns = now_ns
         self._revision = 0
 
+    @property
+    def hung_reason(self) -> str:
+        """A message if the disks count as hung, or "" if they do not."""
+        waited_ns = self._ticked_ns - self._progressed_ns
+        if waited_ns < HUNG_NS:
+            return ""
+        return (
+            f"The log has been waiting for a disk for {waited_ns / 1e9:.0f} s. Check the disks of "
+            "all members, starting with this node."
+        )
+
     def tick(self, now_ns: int, revision: int, *, is_committing: bool) -> int:
         """Return the part of the time since the last tick that does not count toward timeouts."""
         elapsed_ns, self._ticked_ns = now_ns - self._ticked_ns, now_ns
