@@ -24,6 +24,7 @@ from waypost._cli.terminal import sentence
 from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.extras import require_server
+from waypost._client.host_names import server_names, try_each
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
@@ -40,7 +41,7 @@ FSYNC_GOOD_MS: Final = 10.0
 FSYNC_BAD_MS: Final = 150.0
 """The median fsync latency above which a disk is rated "bad".
 
-The value equals the election timeout, so a slower disk causes frequent leader elections.
+The value equals the election timeout, so on a slower disk, the syncs dominate every failover.
 """
 FSYNCS: Final = 100
 """The number of fsync calls to time. At least 100 samples are needed for a 99th percentile."""
@@ -293,9 +294,7 @@ def judge_fsyncs(took: list[float]) -> Finding:
         return Finding("fsync", "good", text)
     remedy = "Use a local SSD that is not shared with write-heavy programs."
     if half > FSYNC_BAD_MS:
-        return Finding(
-            "fsync", "bad", f"{text}. The disk is too slow to keep a stable leader.", remedy
-        )
+        return Finding("fsync", "bad", f"{text}. Writes and elections will be very slow.", remedy)
     text += f". Latencies above {FSYNC_GOOD_MS:g} ms slow down writes and can trigger elections."
     return Finding("fsync", "poor", text, remedy)
 
@@ -502,7 +501,12 @@ def judge_clock(name: str, ahead_s: float) -> Finding:
 async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Finding:
     check = f"certificate of {status.node}"
     try:
-        _, writer = await asyncio.open_connection(host, status.https_port, ssl=tls)
+        _, writer = await try_each(
+            await server_names().resolve(host),
+            lambda ip: asyncio.open_connection(
+                ip, status.https_port, ssl=tls, server_hostname=host
+            ),
+        )
     except ssl.SSLCertVerificationError as error:
         remedy = "Check the system clocks, --public-name, and the certificate in --tls-cert."
         return Finding(check, "bad", error.verify_message, remedy)

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import Failover, describe_failures, unreachable
+from waypost._client.host_names import server_names
 from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
@@ -215,7 +216,14 @@ class Channel:
             await asyncio.wait([connection.closed], timeout=CLOSE_S)
             connection.abort("closed by this client")
 
+    def _prefetch_names(self) -> None:
+        """Resolve all addresses in advance, so that a failover does not wait for a name server."""
+        for address in self._failover.others:
+            server_names().prefetch(address.host)
+
     async def _run(self) -> None:
+        if not self._is_static:
+            self._prefetch_names()
         while not self._is_static:
             attempt = self._failover.next()
             await asyncio.sleep(attempt.wait_ms / 1000)
@@ -341,6 +349,7 @@ class Channel:
                     "Ignoring an invalid member address from %s. %s", connection.address, error
                 )
         has_found = bool(self._failover.learn(members))
+        self._prefetch_names()
         if has_found and not self._has_connected:
             wait_s = SPREAD_S * (0.5 + self._random())
             self._spreading = self._loop.call_later(wait_s, self._spread)

@@ -25,6 +25,7 @@ from typing import Final, cast
 import msgspec
 
 from waypost import __version__
+from waypost._client.host_names import server_names
 from waypost._client.node_tls import connect_to_node
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
@@ -407,7 +408,7 @@ async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
 
 
 async def open_connection(address: Address, timeout_s: float, origin: ClientOrigin) -> Connection:
-    """Connect to a node and perform the handshake.
+    """Connect to a node and perform the handshake. The timeout excludes the name lookup.
 
     Raises:
         Unavailable: The connection failed. The message is only the cause, which callers
@@ -420,8 +421,9 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     if fingerprint:
         timeout_s *= TLS_PATIENCE
     try:
+        addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):
-            await connect_to_node(connection, address, fingerprint)
+            await connect_to_node(connection, addresses, address.port, fingerprint)
             hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token)
             body = await connection.start_request(wire.HELLO, wire.encode(hello))
         connection.welcome = wire.decode_welcome(body)

@@ -6,10 +6,11 @@ plaintext, regardless of the server's response.
 
 import asyncio
 import ssl
+from collections.abc import Sequence
 from functools import cache
 from typing import Final
 
-from waypost._protocol.addresses import Address
+from waypost._client.host_names import connect_to_any
 from waypost.errors import Unavailable
 
 _GOODBYE_S: Final = 1.0
@@ -20,27 +21,26 @@ With asyncio's default of 30 s, closing the client could take too long.
 
 
 async def connect_to_node(
-    protocol: asyncio.Protocol, address: Address, fingerprint: str = ""
+    protocol: asyncio.Protocol, addresses: Sequence[str], port: int, fingerprint: str = ""
 ) -> None:
-    """Connect to a node, and verify its certificate if a fingerprint is given.
+    """Connect to a node's IP address, and verify its certificate if a fingerprint is given.
 
     Raises:
         OSError: The connection failed.
         Unavailable: TLS or the verification failed. The connection may still be open, and the
             caller must close it.
     """
-    loop = asyncio.get_running_loop()
     if not fingerprint:
-        await loop.create_connection(lambda: protocol, address.host, address.port)
+        await connect_to_any(protocol, addresses, port)
         return
     # Import this module lazily, because it takes longer to load than the rest of the client.
     from waypost._protocol.verify_node import check_node
 
     try:
-        transport, _ = await loop.create_connection(
-            lambda: protocol,
-            address.host,
-            address.port,
+        transport = await connect_to_any(
+            protocol,
+            addresses,
+            port,
             ssl=_context(),
             server_hostname=fingerprint,  # Send the expected fingerprint through SNI.
             ssl_shutdown_timeout=_GOODBYE_S,

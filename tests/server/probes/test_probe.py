@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.probes.servers import Conduct, Target, floods, hangs, ok, responds_with, target
 
+from waypost._client.host_names import HostNames
 from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.probes import grpc_probe, http_probe
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.dialer import Dialer
-from waypost._server.transport.host_names import HostNames
 
 
 async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) -> ProbeResult:

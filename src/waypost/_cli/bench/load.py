@@ -19,6 +19,7 @@ from typing import Final, cast
 
 import msgspec
 
+from waypost._client.host_names import server_names
 from waypost._client.node_tls import connect_to_node
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused, Register
@@ -294,7 +295,8 @@ def session_of(worker: int) -> str:
 async def connect_all(connections: Sequence[BenchConnection], registry: ConnectionString) -> None:
     """Spread the connections over the registry's addresses and wait until all are ready."""
     for connection, address in zip(connections, itertools.cycle(registry.addresses), strict=False):
-        await connect_to_node(connection, address, registry.fingerprint)
+        addresses = await server_names().resolve(address.host)
+        await connect_to_node(connection, addresses, address.port, registry.fingerprint)
         connection.handshake(registry.token)
     await asyncio.gather(*(connection.ready for connection in connections))
 

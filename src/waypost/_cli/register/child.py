@@ -18,6 +18,7 @@ from typing import Final
 
 from waypost._cli.port_holder import count_waiting, takes_datagrams
 from waypost._cli.register.supervisor import START, adopt_orphans, kill_children
+from waypost._client.host_names import server_names, try_each
 
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
@@ -202,8 +203,9 @@ async def is_here(host: str) -> bool:
 
 async def _accepts(host: str, port: int) -> bool:
     try:
+        addresses = await server_names().resolve(host)
         async with asyncio.timeout(_PROBE_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(host, port)
+            _, writer = await try_each(addresses, lambda ip: asyncio.open_connection(ip, port))
     except (OSError, TimeoutError):
         return takes_datagrams(port)
     try:

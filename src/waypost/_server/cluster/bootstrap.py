@@ -26,7 +26,9 @@ from typing import Final, TypeVar, cast
 import msgspec
 
 from waypost._client.connection import error_of
+from waypost._client.host_names import connect_to_any, server_names
 from waypost._client.node_tls import connect_to_node
+from waypost._client.rng import random
 from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
 from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
@@ -54,11 +56,13 @@ log = logging.getLogger("waypost.cluster")
 RETRY_S: Final = 0.2
 """The interval between bootstrap requests to a peer. A longer interval would slow the first start.
 """
-REQUEST_TIMEOUT_S: Final = 1.0
-"""The timeout for one bootstrap request.
+REQUEST_TIMEOUT_S: Final = 3.0
+"""The timeout for one bootstrap request, excluding the name lookup.
 
-A running peer responds without disk I/O, so one second is enough.
+The request takes three round trips with TLS, and the peer may be busy starting up.
 """
+INVITE_TIMEOUT_S: Final = 20.0
+"""The timeout for redeeming an invite, which waits for a commit that slow disks may delay."""
 _LOG_EVERY_S: Final = 5.0
 """How often a node logs that it is still waiting for its peers.
 
@@ -144,8 +148,7 @@ class _ClusterSearch:
         """Poll one peer until a cluster is found."""
         while not self.found.done():
             try:
-                async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    response, key = await send_request(address, self.question, self.keys)
+                response, key = await send_request(address, self.question, self.keys)
                 self._problems.pop(address, None)
                 self._take_response(response, key, address)
             except (OSError, TimeoutError, ValueError, WaypostError) as error:
@@ -153,7 +156,7 @@ class _ClusterSearch:
                 self._without_cluster = {
                     k: v for k, v in self._without_cluster.items() if self._at(k) != address
                 }
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_S * (0.5 + random()))
 
     async def keep_logging(self) -> None:
         """Periodically log which nodes this node is waiting for."""
@@ -276,21 +279,21 @@ async def send_request(
     """Send a bootstrap request, and return the response and the peer's authenticated key."""
     host, port = split_host_port(address)
     with contextlib.closing(_OneQuestion()) as connection:
-        transport, _ = await asyncio.get_running_loop().create_connection(
-            lambda: connection, host, port, **keys.dials
-        )
-        credentials = peer_credentials(transport)
-        require_secret(credentials, keys.fingerprint)
-        return await connection.send_request(
-            question, peer_frames.decode_bootstrap_response
-        ), credentials.key
+        addresses = await server_names().resolve(host)
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            transport = await connect_to_any(connection, addresses, port, **keys.dials)
+            credentials = peer_credentials(transport)
+            require_secret(credentials, keys.fingerprint)
+            decode = peer_frames.decode_bootstrap_response
+            return await connection.send_request(question, decode), credentials.key
 
 
 async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
     """Exchange an invite for the cluster secret, after verifying the node's fingerprint."""
     with contextlib.closing(_OneQuestion()) as connection:
-        async with asyncio.timeout(wire.DEADLINE_MS / 1000):
-            await connect_to_node(connection, address, fingerprint)
+        addresses = await server_names().resolve(address.host)
+        async with asyncio.timeout(INVITE_TIMEOUT_S):
+            await connect_to_node(connection, addresses, address.port, fingerprint)
             question = encode_frame(INVITED, 1, peer_frames.encode(invited))
             return await connection.send_request(question, peer_frames.decode_admitted)
 

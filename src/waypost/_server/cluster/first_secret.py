@@ -6,11 +6,14 @@ generated.
 
 import asyncio
 import logging
+from itertools import count
 
+from waypost._client.backoff import BACKOFF
+from waypost._client.rng import random
 from waypost._protocol.certificates import signing_request
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.identities import sha256_of
-from waypost._server.cluster.bootstrap import RETRY_S, redeem_invite
+from waypost._server.cluster.bootstrap import redeem_invite
 from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import DirectoryIdentity, member_identity
 from waypost._server.cluster.startup import NodeConfig
@@ -110,7 +113,7 @@ async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
     """
     request = signing_request(keys.own_key, sha256_of(invite.token))
     complaints: set[str] = set()
-    while True:
+    for failures in count(1):
         for address in invite.addresses:
             try:
                 admitted = await redeem_invite(
@@ -124,7 +127,7 @@ async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
                 if complaint not in complaints:
                     complaints.add(complaint)
                     log.warning(complaint)
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(BACKOFF.wait_ms(failures, random()) / 1000)
             else:
                 previous = ClusterSecret(admitted.previous) if admitted.previous else None
                 keys.use(ClusterSecret(admitted.secret), previous)

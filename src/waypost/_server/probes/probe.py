@@ -57,11 +57,12 @@ class Probes:
         self._contexts = TlsContexts()
 
     async def probe(self, check: Check) -> ProbeResult:
-        """Probe a target once, within the check's timeout."""
+        """Probe a target once, within the check's timeout, which excludes the name lookup."""
         if check.kind == "script":
             return await self._run(check)
         timeout_s = check.probe_timeout_ms / 1000
         try:
+            await self._dialer.load_names(where(check)[0], check.registered_from)
             async with asyncio.timeout(timeout_s):
                 return await self._follow(check)
         except TimeoutError:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import httpx2
 
+from waypost._client.host_names import lookup_allowance_s
 from waypost._server.sync.backend import TIMEOUT_S, SingleWrites, for_each
 from waypost._server.sync.entries import BackendEntry
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
@@ -23,6 +24,8 @@ _PAUSES_PER_READ: Final = 3
 
 With this value, the sync spends about a quarter of its time polling.
 """
+CONNECT_S: Final = 3.0
+"""The connection timeout. A short timeout lets the sync quickly try the next server."""
 
 
 class HttpBackend(SingleWrites):
@@ -39,9 +42,10 @@ class HttpBackend(SingleWrites):
         self.headers = {"Accept": "application/json"}
         self._tls = self.location.tls_context()
         urls = self.location.urls
+        url = httpx2.URL(urls[self.attempts % len(urls)] + (self.location.path or self.root))
         async with httpx2.AsyncClient(
-            base_url=urls[self.attempts % len(urls)] + (self.location.path or self.root),
-            timeout=httpx2.Timeout(TIMEOUT_S, connect=3),
+            base_url=url,
+            timeout=httpx2.Timeout(TIMEOUT_S, connect=CONNECT_S + lookup_allowance_s(url.host)),
             verify=self._tls,
             trust_env=False,
         ) as self._http:

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Final, TypeVar, cast
 
+from waypost._client.rng import random
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.sync.backend import Backend
 from waypost._server.sync.disappearances import DOUBT_S
@@ -173,7 +174,7 @@ class Sync:
             # The connection has failed, so abort any write in progress by expiring its timeout.
             if write := self._writes.pop(backend, None):
                 write.reschedule(0)
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(pause_s * (0.5 + random()))
 
     async def _copy(self, source: Backend, target: Backend) -> None:
         reconciler, changed, wake = (

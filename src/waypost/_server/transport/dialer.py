@@ -16,9 +16,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
+from waypost._client.host_names import HostNames, try_each
 from waypost._protocol.ip import Address, is_loopback, read_address
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
-from waypost._server.transport.host_names import HostNames
 from waypost.errors import Rejected
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
@@ -31,6 +31,11 @@ COUNTED_S: Final = 1.0
 
 A closed connection keeps counting until this time has passed, which limits the connection rate as
 well.
+"""
+NAME_TTL_S: Final = 5.0
+"""How long the result of a DNS lookup is cached, whether the lookup succeeded or failed.
+
+The TTL is short so that DNS changes take effect quickly.
 """
 
 _T = TypeVar("_T")
@@ -50,9 +55,18 @@ class Dialer:
 
     def __init__(self, allowed: AllowedAddresses | None = None) -> None:
         self.allowed = allowed or AllowedAddresses()
-        self._names = HostNames()
+        self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True)
         self._counted: Counter[Address | None] = Counter()
         """The number of open or recent connections per address. See ``COUNTED_S``."""
+
+    async def load_names(self, host: str, registered_from: str) -> None:
+        """Look up the names that ``dial`` needs. Call this before starting a timeout for ``dial``.
+
+        A slow name server would otherwise make a healthy target appear to be down.
+        """
+        await self._names.load(host)
+        if registered_from not in ("", ANYWHERE):
+            await self._names.load(registered_from)
 
     async def dial(
         self,
@@ -77,13 +91,7 @@ class Dialer:
             OSError: The name lookup failed, or ``talk`` failed for every address.
         """
         addresses = await self._allowed_addresses(host, registered_from, redirected_by)
-        for address in addresses:
-            try:
-                return await self._counting(address, talk)
-            except OSError:
-                if address == addresses[-1]:
-                    raise
-        raise AssertionError("The last address must return a result or raise an error.")
+        return await try_each(addresses, lambda address: self._counting(address, talk))
 
     async def _allowed_addresses(
         self, host: str, registered_from: str, redirected_by: str

@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
+from waypost._client.host_names import connect_to_any, server_names
 from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -79,9 +80,9 @@ before this node learns about the membership change, so the limit is twice as hi
 needs.
 """
 CONNECT_S: Final = 1.0
-"""The timeout for connecting to a peer, including the handshake.
+"""The timeout for connecting to a peer's IP address, and again for the peer's handshake response.
 
-The handshake takes only a few round trips, so a short timeout is enough.
+Neither step takes more than two round trips, so a short timeout is enough.
 """
 BACKOFF_MIN_S: Final = 0.02
 """The initial delay before reconnecting to a peer.
@@ -501,12 +502,12 @@ class PeerLink(asyncio.Protocol):
                     may_have_ended = False
                     self._peers.link_refused(self)
             else:
-                backoff = BACKOFF_MIN_S
                 connected_at = self._loop.time()
                 await self._lost.wait()
                 self.is_up, may_have_ended = False, True
                 self._peers.link_down(self)
                 if self._loop.time() - connected_at > STABLE_S:
+                    backoff = BACKOFF_MIN_S
                     self._drop()
                     # Reconnect immediately. If the peer's process has exited, the connection is
                     # refused, so this node detects the failure quickly.
@@ -523,9 +524,11 @@ class PeerLink(asyncio.Protocol):
         self._welcomed = self._loop.create_future()
         self._lost.clear()
         self._reader = FrameReader(REQUEST_BYTES_MAX)
+        addresses = await server_names().resolve(host)
         async with asyncio.timeout(CONNECT_S):
             options = self._peers.dial_options(self.nid)
-            transport, _ = await self._loop.create_connection(lambda: self, host, port, **options)
+            transport = await connect_to_any(self, addresses, port, **options)
+        async with asyncio.timeout(CONNECT_S):
             if transport.is_closing():
                 raise ConnectionResetError("The peer closed the connection.")
             self.credentials = peer_credentials(transport)

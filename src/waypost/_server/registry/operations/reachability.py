@@ -44,6 +44,7 @@ class Reachability:
         )
         target = join_host_port(host, port)
         origin = self._dialer.allowed.registered_from(seen_as)
+        await self._dialer.load_names(host, origin)
         try:
             async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
                 await self._dialer.dial(host, origin, lambda address: _connect(address, port))

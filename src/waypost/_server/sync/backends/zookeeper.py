@@ -23,6 +23,7 @@ from urllib.parse import quote_plus, unquote_plus
 import msgspec
 from msgspec.structs import replace
 
+from waypost._client.host_names import lookup_allowance_s
 from waypost._server.interop.nacos.names import NAME_KEYS, name_of, read_name
 from waypost._server.sync.backend import TIMEOUT_S, SingleWrites, for_each
 from waypost._server.sync.entries import (
@@ -99,7 +100,8 @@ class ZookeeperBackend(SingleWrites):
             keyfile=location.options.get("key"),
         )
         try:
-            await asyncio.to_thread(client.start, CONNECT_S)
+            lookups_s = sum(lookup_allowance_s(host) for host, _ in client.hosts)
+            await asyncio.to_thread(client.start, CONNECT_S + lookups_s)
             await self._watch()
         finally:
             await asyncio.to_thread(lambda: (client.stop(), client.close()))

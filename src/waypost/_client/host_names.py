@@ -1,0 +1,213 @@
+"""Resolve host names, and keep connecting while the name server is slow or down.
+
+Callers resolve a name first and start their connect timeout afterward. Only the first lookup of a
+name is awaited in full. If a later lookup is slow or fails, the last known addresses are used, and
+the lookup finishes in the background (compare "serve-stale" in RFC 8767).
+
+``getaddrinfo`` cannot be canceled, and blocks a thread for many seconds if a name server does not
+respond. The event loop's thread pool is small, is also needed for disk I/O, and delays shutdown
+until its threads finish. Lookups therefore run in their own daemon threads.
+"""
+
+import asyncio
+import contextlib
+import socket
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from ipaddress import ip_address
+from threading import Thread
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+LOOKUP_TIMEOUT_S: Final = 12.0
+"""How long to wait for the first lookup of a name.
+
+By default, glibc waits 5 s for each name server, so the value allows for two that do not respond.
+"""
+REFRESH_WAIT_S: Final = 0.1
+"""How long to wait for a later lookup before the previous result is used.
+
+A healthy name server responds within this time, so changed addresses take effect immediately.
+"""
+THREADS_MAX: Final = 16
+"""The maximum number of concurrent DNS lookups.
+
+Each lookup blocks a thread, so this limits the number of threads when a name server is slow.
+"""
+_NAMES_MAX: Final = 4_096
+"""The number of cached names at which the cache is cleared. The limit bounds memory use."""
+
+_T = TypeVar("_T")
+_Result = tuple[str, ...] | OSError | UnicodeError
+
+
+class _Name:
+    """The latest result for one host name, and the tasks that are waiting for the next result."""
+
+    def __init__(self) -> None:
+        self.result: _Result | None = None
+        self.until_s = 0.0
+        """The time at which the result must be refreshed."""
+        self.is_pending = False
+        self.waiting: set[asyncio.Future[None]] = set()
+
+
+class HostNames:
+    """A caching resolver that shares one lookup among concurrent requests for the same name."""
+
+    def __init__(self, *, ttl_s: float = 0.0, forgets_deleted: bool = False) -> None:
+        """Create a resolver.
+
+        Args:
+            ttl_s: How long a result is used without a new lookup.
+            forgets_deleted: Discard the last known addresses of a name that no longer exists.
+        """
+        self._ttl_s = ttl_s
+        self._forgets_deleted = forgets_deleted
+        self._names: dict[str, _Name] = {}
+        self._queue: deque[str] = deque()
+        self._threads = 0
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        """Return the IP addresses of a host.
+
+        Raises:
+            OSError: The lookup failed or timed out, and no earlier addresses are known.
+            UnicodeError: The host name is invalid.
+        """
+        if is_ip_address(host):
+            return (host,)
+        result = await self._result(host)
+        if isinstance(result, Exception):
+            raise result.with_traceback(None)
+        return result
+
+    def prefetch(self, host: str) -> None:
+        """Start the first lookup of a name in the background."""
+        if not is_ip_address(host) and host not in self._names:
+            self._refresh(host)
+            self._start_threads(asyncio.get_running_loop())
+
+    async def load(self, host: str) -> None:
+        """Wait for the first lookup of a name, so that ``resolve`` returns promptly afterward."""
+        name = self._names.get(host)
+        if not is_ip_address(host) and (name is None or name.result is None):
+            await self._result(host)
+
+    async def _result(self, host: str) -> _Result:
+        loop = asyncio.get_running_loop()
+        name = self._refresh(host)
+        if name.is_pending:
+            completed = loop.create_future()
+            name.waiting.add(completed)
+            self._start_threads(loop)
+            try:
+                wait_s = LOOKUP_TIMEOUT_S if name.result is None else REFRESH_WAIT_S
+                await asyncio.wait([completed], timeout=wait_s)
+            finally:
+                name.waiting.discard(completed)
+        if name.result is None:
+            name.result = socket.gaierror(socket.EAI_AGAIN, "The name lookup timed out")
+        return name.result
+
+    def _refresh(self, host: str) -> _Name:
+        """Queue a lookup, unless one is pending or the result is still valid."""
+        name = self._names.get(host)
+        if name is None:
+            if len(self._names) >= _NAMES_MAX:
+                self._names = {key: each for key, each in self._names.items() if each.is_pending}
+            name = self._names[host] = _Name()
+        if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
+            name.is_pending = True
+            self._queue.append(host)
+        return name
+
+    def _start_threads(
+        self, loop: asyncio.AbstractEventLoop, *, skips_unused: bool = False
+    ) -> None:
+        while self._queue and self._threads < THREADS_MAX:
+            host = self._queue.popleft()
+            name = self._names[host]
+            if skips_unused and not name.waiting and not isinstance(name.result, tuple):
+                del self._names[host]  # Every task that was waiting for this name has given up.
+                continue
+            self._threads += 1
+            Thread(target=self._look_up, args=(loop, host), name="look-up", daemon=True).start()
+
+    def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
+        result: _Result
+        try:
+            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            result = tuple(dict.fromkeys(str(each[4][0]) for each in found))
+        except (OSError, UnicodeError) as error:
+            result = error
+        with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
+            loop.call_soon_threadsafe(self._completed, loop, host, result)
+
+    def _completed(self, loop: asyncio.AbstractEventLoop, host: str, result: _Result) -> None:
+        self._threads -= 1
+        name = self._names[host]
+        if isinstance(result, tuple):
+            name.result = result
+        elif not isinstance(name.result, tuple) or (
+            self._forgets_deleted and getattr(result, "errno", 0) != socket.EAI_AGAIN
+        ):
+            name.result = result.with_traceback(None)
+        name.is_pending, name.until_s = False, loop.time() + self._ttl_s
+        for each in name.waiting:
+            if not each.done():
+                each.set_result(None)
+        self._start_threads(loop, skips_unused=True)
+
+
+_SERVER_NAMES: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, HostNames]] = WeakKeyDictionary()
+
+
+def server_names() -> HostNames:
+    """Return the event loop's resolver for the names of nodes and other configured servers.
+
+    Names that clients register use a separate resolver, so they cannot delay these lookups.
+    """
+    loop = asyncio.get_running_loop()
+    if loop not in _SERVER_NAMES:
+        _SERVER_NAMES[loop] = HostNames()
+    return _SERVER_NAMES[loop]
+
+
+async def try_each(addresses: Sequence[str], connect: Callable[[str], Awaitable[_T]]) -> _T:
+    """Call ``connect`` with each address until one call succeeds, and return its result.
+
+    Raises:
+        OSError: The call failed for every address. This is the error for the last address.
+    """
+    for address in addresses[:-1]:
+        with contextlib.suppress(OSError):
+            return await connect(address)
+    return await connect(addresses[-1])
+
+
+async def connect_to_any(
+    protocol: asyncio.Protocol, addresses: Sequence[str], port: int, **tls: Any
+) -> asyncio.Transport:
+    """Connect ``protocol`` to the first address that accepts, and return the transport."""
+    loop = asyncio.get_running_loop()
+    transport, _ = await try_each(
+        addresses, lambda address: loop.create_connection(lambda: protocol, address, port, **tls)
+    )
+    return transport
+
+
+def lookup_allowance_s(host: str) -> float:
+    """Return the time to add to the connect timeout of a library that resolves ``host`` itself."""
+    return 0.0 if is_ip_address(host) else LOOKUP_TIMEOUT_S
+
+
+def is_ip_address(host: str) -> bool:
+    """Return True if ``host`` is an IP address, which needs no lookup."""
+    if not host[:1].isdigit() and ":" not in host:
+        return False
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
