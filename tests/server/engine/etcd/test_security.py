@@ -1,10 +1,13 @@
 """Tests for connecting to etcd with valid and invalid certificates, users and permissions."""
 
+import asyncio
 import re
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
+import httpx
 import pytest
 from tests.server.cluster.nodes import scenario
 from tests.server.engine.etcd.logs import writer
@@ -12,11 +15,13 @@ from tests.server.engine.etcd.servers import EtcdServer
 from tests.system.security.secured import allow, connection_string_for
 
 from waypost._client.admin import read_status
+from waypost._client.backoff import Backoff
 from waypost._protocol.wire import ClusterRequest
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.preflight import preflight
+from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -75,11 +80,13 @@ def secure(certificates: Certificates, tmp_path_factory: pytest.TempPathFactory)
     server.stop()
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 async def test_a_certificate_that_etcd_trusts_gets_in(
-    secure: str, certificates: Certificates
+    secure: str, certificates: Certificates, host: str
 ) -> None:
     settings = EtcdSettings(
-        endpoints=(secure,),
+        endpoints=(secure.replace("127.0.0.1", host),),
+        prefix=f"/{host}",
         ca=certificates.path("ca.crt"),
         cert=certificates.path("client.crt"),
         key=certificates.path("client.key"),
@@ -200,6 +207,45 @@ async def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer)
 
         assert a.follower.payloads[-1] in (b"2", b"3")
         assert a.follower.end is None
+
+
+def _logins(server: EtcdServer) -> int:
+    metrics = httpx.get(f"{server.endpoint}/metrics", trust_env=False).text
+    (count,) = re.findall(r'grpc_server_started_total.*"Authenticate".* (\d+)', metrics)
+    return int(count)
+
+
+async def test_concurrent_calls_share_one_login(guarded: EtcdServer) -> None:
+    before = _logins(guarded)
+    with closing(EtcdClient(_user(guarded))) as client:
+        await asyncio.gather(*(client.range(rpc.range_request(b"/mine/x")) for _ in range(10)))
+
+    assert _logins(guarded) == before + 1
+
+
+async def test_rejected_logins_back_off(
+    guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_client, "LOGIN", Backoff(base_ms=0, cap_ms=0, min_ms=600_000))
+    before, request = _logins(guarded), rpc.range_request(b"/mine/x")
+    with closing(EtcdClient(_user(guarded, password="guess"))) as client:
+        with pytest.raises(Invalid, match="authentication failed"):
+            await client.range(request)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.range(request), 0.5)
+    await asyncio.sleep(0)  # Let the canceled login finish.
+
+    assert _logins(guarded) == before + 1
+
+
+async def test_timeout_grows_until_a_slow_etcd_can_respond(
+    guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_client, "CALL_S", 0.005)  # A login takes ten times as long.
+    with closing(EtcdClient(_user(guarded))) as client:
+        client.read_s = 60
+
+        assert not (await client.range(rpc.range_request(b"/mine/x"))).kvs
 
 
 async def test_wrong_credentials_and_missing_rights_are_told(guarded: EtcdServer) -> None:

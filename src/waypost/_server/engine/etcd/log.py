@@ -23,7 +23,7 @@ from waypost._server.engine.etcd.layout import Keys, LogEntry, SnapshotHead, ent
 from waypost._server.engine.etcd.log_reader import Found, Position, read
 from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import Compacted, EtcdClient
+from waypost._server.interop.etcd.client import Compacted, EtcdClient, pause_after
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
@@ -36,11 +36,6 @@ increasingly stale.
 """
 PROBE_S: Final = 2.0
 """How often a node checks that etcd accepts writes. Each check costs etcd one consensus round."""
-_RETRY_S: Final = 0.1
-"""The delay before a failed etcd watch is reopened.
-
-The node receives no new entries without the watch, so the delay is short.
-"""
 _LEAVE_S: Final = 2.0
 """How long to wait for pending writes during shutdown.
 
@@ -248,14 +243,14 @@ class EtcdLog:
     # Following the log
 
     async def _watch(self) -> None:
-        is_broken = False
+        failures = 0
         while not self.is_sealed:
             start = self.position.revision + 1
             keys = self.keys
             request = rpc.watch_request(keys.head, keys.log_end, start, puts_only=True)
             try:
                 async for response in self.client.watch(request):
-                    is_broken = False
+                    failures = 0
                     if self._took_seal(response):
                         return
             except Compacted:
@@ -265,10 +260,11 @@ class EtcdLog:
                 )
                 await self._read_missed()
             except (Unavailable, Invalid) as error:
-                level = logging.DEBUG if is_broken else logging.WARNING
+                level = logging.DEBUG if failures else logging.WARNING
                 log.log(level, "The watch on the etcd log failed: %s", error)
-                is_broken = True
-                await asyncio.sleep(PROBE_S if isinstance(error, Invalid) else _RETRY_S)
+                failures += 1
+                is_denied = isinstance(error, Invalid)
+                await (asyncio.sleep(PROBE_S) if is_denied else pause_after(failures))
 
     def _took_seal(self, response: rpc.WatchResponse) -> bool:
         for entry in entries_in(self.keys, response.events):

@@ -19,7 +19,7 @@ import msgspec
 from waypost._consensus.core.contract import KIND_SEAL
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, Keys, encode_entry, new_ulid
 from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.client import EtcdClient, pause_after
 from waypost.errors import (
     CorruptData,
     Invalid,
@@ -39,11 +39,6 @@ WRITE_S: Final = 5.0
 """How long a write is retried before its outcome is reported as unknown.
 
 The value is longer than a typical etcd leader election.
-"""
-_RETRY_S: Final = 0.05
-"""The delay before a failed write is retried.
-
-All later writes are queued behind the failed write, so the delay is short.
 """
 NEVER: Final = 1 << 62
 """An etcd revision that no key will ever have."""
@@ -196,7 +191,7 @@ class Writer:
     async def _put(self, item: Item) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        is_first = True
+        failures = 0
         while True:
             tried = loop.time()
             try:
@@ -206,14 +201,14 @@ class Writer:
                 if loop.time() - began >= self.write_s:
                     self._log.not_put(item, _unknown(error.message))
                     return
-                is_first = False
-                await asyncio.sleep(_RETRY_S)
+                failures += 1
+                await pause_after(failures)
                 continue
             except WaypostError as error:
                 if isinstance(error, ReadOnly):
                     self.rejection = error.message
                 # This attempt was rejected, but an earlier attempt may have succeeded.
-                self._log.not_put(item, error if is_first else _unknown(error.message))
+                self._log.not_put(item, _unknown(error.message) if failures else error)
                 return
             self.on_response()
             if response.succeeded:

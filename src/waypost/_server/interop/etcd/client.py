@@ -13,6 +13,7 @@ event loop per process.
 
 import asyncio
 import contextlib
+import math
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from importlib import import_module
@@ -20,6 +21,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from waypost._client.backoff import Backoff
+from waypost._client.host_names import server_names
+from waypost._client.rng import random
 from waypost._protocol.host_port import join_host_port
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -37,17 +41,30 @@ if TYPE_CHECKING:
     import grpc
 
 CALL_S: Final = 2.0
-"""The timeout for one attempt of an etcd call.
+"""The timeout for one attempt of an etcd call while etcd responds quickly.
 
 The value is below etcd's own 7 s timeout, so that the client switches to another endpoint sooner.
 """
+CALL_S_MAX: Final = 8.0
+"""The longest timeout for one attempt while etcd is slow. By then, etcd has given up itself."""
+_CALL_FACTOR: Final = 3
+"""The timeout as a multiple of the slowest recent call, which leaves a margin for variation."""
+_CALL_HALF_LIFE_S: Final = 10.0
+"""The time in which a raised timeout halves, so that failover is soon fast again."""
 READ_S: Final = 5.0
 """The total time for which an idempotent call is retried.
 
 The value leaves time for another attempt after two attempts have timed out.
 """
-RETRY_S: Final = 0.05
-"""The delay between attempts. Without a delay, immediate failures would cause a busy loop."""
+RETRY: Final = Backoff(base_ms=50, cap_ms=500, min_ms=25)
+"""The backoff between attempts. The cap is low, because the node is unusable without etcd."""
+LOGIN: Final = Backoff(base_ms=200, cap_ms=5_000, min_ms=100)
+"""The backoff between logins that do not yield a lasting token.
+
+Each login costs etcd about 100 ms of CPU for bcrypt, whether or not the password is correct.
+"""
+_TOKEN_LASTS_S: Final = 1.0
+"""How long etcd must accept a token for the login to count as successful."""
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
@@ -57,7 +74,8 @@ _OPTIONS: Final = (
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # Despite its name, this option is the connect timeout.
+    ("grpc.min_reconnect_backoff_ms", 3_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
@@ -91,6 +109,11 @@ def load_grpc() -> None:
         ) from None
 
 
+async def pause_after(failures: int) -> None:
+    """Wait before the next attempt, after a number of consecutive failures."""
+    await asyncio.sleep(RETRY.wait_ms(failures, random()) / 1000)
+
+
 class Compacted(Exception):
     """The requested revision has been compacted. The caller must read the current state instead."""
 
@@ -111,6 +134,10 @@ class EtcdClient:
         self._channels: dict[int, grpc.Channel] = {}
         self._current = 0
         self._token = ""
+        self._login: asyncio.Task[str] | None = None
+        self._failed_logins = 0
+        self._logged_in_s = math.inf
+        self._slowest_s = self._slowest_at_s = 0.0
         self.read_s = READ_S
         self.cluster_id = 0
         """The expected etcd cluster id, or 0 to adopt the id from the first response."""
@@ -122,6 +149,8 @@ class EtcdClient:
 
     def close(self) -> None:
         """Close all connections, failing any calls in progress."""
+        if self._login is not None:
+            self._login.cancel()
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             channel.close()
@@ -192,7 +221,7 @@ class EtcdClient:
         # Watch is a bidirectional streaming RPC, but only one request is sent, so it can be called
         # as a server-streaming RPC.
         to_stream: grpc.UnaryStreamMultiCallable[bytes, bytes]
-        to_stream = self._channel(number).unary_stream(rpc.WATCH)
+        to_stream = (await self._channel(number)).unary_stream(rpc.WATCH)
         call = to_stream(request, metadata=_metadata(token))
         try:
             async with contextlib.aclosing(_messages_of(call)) as messages:
@@ -216,13 +245,15 @@ class EtcdClient:
         """Retry a call until it succeeds or ``read_s`` seconds have passed."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.read_s
+        failures = 0
         while True:
             try:
                 return await self._call(method, request)
             except (TimedOut, Overloaded):
                 if loop.time() >= deadline:
                     raise
-            await asyncio.sleep(RETRY_S)
+            failures += 1
+            await pause_after(failures)
 
     async def _call(self, method: str, request: bytes) -> bytes:
         """Call an RPC method. If etcd rejects the auth token, retry once with a new token."""
@@ -237,14 +268,33 @@ class EtcdClient:
         raise self._translate_error(call, number)
 
     async def _authenticated(self) -> str:
-        settings = self._settings
-        if settings.user and not self._token:
-            number = self._current
-            request = rpc.authenticate_request(settings.user, settings.password)
-            call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
-            if call.code().name != "OK":
-                raise self._translate_error(call, number)
-            self._token = rpc.parse_token(response)
+        """Return the auth token. Concurrent callers without a token share one login."""
+        if self._token or not self._settings.user:
+            return self._token
+        if self._login is None or self._login.done():
+            self._login = asyncio.create_task(self._log_in())
+        login = self._login
+        # Retrieve the error even if all callers are canceled, so that asyncio does not log it.
+        login.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([login])
+        if login.cancelled():
+            raise Unavailable("The connection to etcd was closed.")
+        return login.result()
+
+    async def _log_in(self) -> str:
+        loop, settings = asyncio.get_running_loop(), self._settings
+        if loop.time() - self._logged_in_s > _TOKEN_LASTS_S:
+            self._failed_logins = 0
+        self._logged_in_s = math.inf
+        await asyncio.sleep(LOGIN.wait_ms(self._failed_logins, random()) / 1000)
+        number = self._current
+        request = rpc.authenticate_request(settings.user, settings.password)
+        call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
+        # An unreachable endpoint has done no work, so the next endpoint can be tried immediately.
+        self._failed_logins += call.code().name != "UNAVAILABLE"
+        if call.code().name != "OK":
+            raise self._translate_error(call, number)
+        self._token, self._logged_in_s = rpc.parse_token(response), loop.time()
         return self._token
 
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
@@ -266,9 +316,11 @@ class EtcdClient:
         The response is empty if the call failed.
         """
         to_call: grpc.UnaryUnaryMultiCallable[bytes, bytes]
-        to_call = self._channel(number).unary_unary(method)
-        call = to_call.future(request, timeout=CALL_S, metadata=_metadata(token))
+        to_call = (await self._channel(number)).unary_unary(method)
         loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        timeout_s = min(max(CALL_S, _CALL_FACTOR * self._recent_slowest_s(began_s)), CALL_S_MAX)
+        call = to_call.future(request, timeout=timeout_s, metadata=_metadata(token))
         ended = asyncio.Event()
 
         def notify(_: object) -> None:
@@ -283,20 +335,38 @@ class EtcdClient:
         except asyncio.CancelledError:
             call.cancel()
             raise
+        now_s = loop.time()
+        self._slowest_s = max(self._recent_slowest_s(now_s), now_s - began_s)
+        self._slowest_at_s = now_s
         return call, call.result() if call.code().name == "OK" else b""
 
-    def _channel(self, number: int) -> "grpc.Channel":
-        channel = self._channels.get(number)
-        if channel is None:
-            import grpc
+    def _recent_slowest_s(self, now_s: float) -> float:
+        return self._slowest_s * math.exp2((self._slowest_at_s - now_s) / _CALL_HALF_LIFE_S)
 
-            target, is_secure = self._targets[number]
-            if is_secure:
-                channel = grpc.secure_channel(target, self._credentials, _OPTIONS)
-            else:
-                channel = grpc.insecure_channel(target, _OPTIONS)
-            self._channels[number] = channel
-        return channel
+    async def _channel(self, number: int) -> "grpc.Channel":
+        """Return the channel to an endpoint, and open it if necessary.
+
+        The host name is resolved here, because gRPC would count its lookup toward the timeout of
+        the call, and would forget the result whenever the channel is closed.
+        """
+        if number in self._channels:
+            return self._channels[number]
+        import grpc
+
+        host, port, is_secure = self._targets[number]
+        try:
+            target = _grpc_target(await server_names().resolve(host), port)
+        except (OSError, UnicodeError) as error:
+            self._fail_over(number)
+            raise TimedOut(f"Cannot resolve the name of {self._shown(number)} ({error}).") from None
+        if number not in self._channels:
+            options = (*_OPTIONS, ("grpc.default_authority", join_host_port(host, port)))
+            self._channels[number] = (
+                grpc.secure_channel(target, self._credentials, options)
+                if is_secure
+                else grpc.insecure_channel(target, options)
+            )
+        return self._channels[number]
 
     def _fail_over(self, number: int) -> None:
         """Switch to the next endpoint, and abort all calls to the failed endpoint.
@@ -407,7 +477,15 @@ def _metadata(token: str) -> _Metadata:
     return (_NEEDS_LEADER, ("token", token)) if token else (_NEEDS_LEADER,)
 
 
-def _target(endpoint: str) -> tuple[str, bool]:
+def _grpc_target(addresses: Sequence[str], port: int) -> str:
+    """Return a gRPC target that lists IP addresses, which must all be of the same family."""
+    if not any(":" in address for address in addresses):
+        return "ipv4:" + ",".join(f"{address}:{port}" for address in addresses)
+    mapped = (address if ":" in address else f"::ffff:{address}" for address in addresses)
+    return "ipv6:" + ",".join(join_host_port(address, port) for address in mapped)
+
+
+def _target(endpoint: str) -> tuple[str, int, bool]:
     parts = urlsplit(endpoint)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
         raise Invalid(
@@ -415,7 +493,7 @@ def _target(endpoint: str) -> tuple[str, bool]:
             "https://host:port.",
             field="etcd",
         )
-    return join_host_port(parts.hostname, parts.port or 2379), parts.scheme == "https"
+    return parts.hostname, parts.port or 2379, parts.scheme == "https"
 
 
 def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
