@@ -1,4 +1,5 @@
-/* Loaded into a node: its disk is slow, stuck or full while a file $BAD_DISK/PID.FAULT exists. */
+/* Loaded into a node: its disk is slow, stuck or full while a file $BAD_DISK/PID.FAULT exists.
+   If $SYNC_MS is set, every sync takes that much longer. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdio.h>
@@ -12,7 +13,17 @@ static int is(const char *fault) {
     return access(path, F_OK) == 0;
 }
 
+static void delay(void) {
+    if (getenv("SYNC_MS")) usleep(1000 * atoi(getenv("SYNC_MS")));
+}
+
+int fsync(int file) {
+    delay();
+    return syscall(SYS_fsync, file);
+}
+
 int fdatasync(int file) {
+    delay();
     if (is("slow")) usleep(70000);
     while (is("stuck")) usleep(10000);
     return syscall(SYS_fdatasync, file);
