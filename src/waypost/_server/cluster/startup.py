@@ -42,8 +42,10 @@ from waypost._server.cluster.directory_identity import (
 )
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
+from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log_setup import find_epoch
 from waypost._server.engine.etcd.preflight import require_private
+from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
@@ -168,7 +170,8 @@ async def _open_over_etcd(
         cluster, epoch = await find_epoch(
             client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
         )
-    node = new_node(cluster, Catalog(version=V1))
+        registry_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
+    node = new_node(registry_id or cluster, Catalog(version=V1))
     me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
     external_logs = EtcdLogs(me, etcd, config.settings)
     boot, member_time = Boot(epoch=epoch), MemberTime(clock)

@@ -127,6 +127,8 @@ class Node:
         )
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
+        self.claimed_revision = (0, 0)
+        """A revision beyond this node's that a client has seen, and when the client said so."""
         self.commands_applied = 0
         self.is_expirer = False
         """True if this node was elected to expire sessions when the log is stored in etcd.
@@ -338,6 +340,11 @@ class Node:
         them.
         """
         return self.age_ms > CUT_OFF_MS
+
+    def note_seen_by_client(self, revision: Revision) -> None:
+        """Record a revision that a client has seen, to detect that the log was rolled back."""
+        if revision > self.catalog.revision and not self.claimed_revision[0]:
+            self.claimed_revision = revision, self.clock()
 
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until every entry committed before this call has been applied on this node."""

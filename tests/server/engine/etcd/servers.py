@@ -78,6 +78,17 @@ class EtcdServer:
         self._process.wait()
         self._process = None
 
+    def restore(self, backup: Path, *options: str) -> None:
+        """Replace the data with a backup, and restart with the same peer URL."""
+        self.kill()
+        shutil.rmtree(self.directory)
+        self.ctl(
+            *("snapshot", "restore", str(backup), f"--data-dir={self.directory}"),
+            *(f"--name={self.name}", f"--initial-cluster={self.cluster}"),
+            *(f"--initial-advertise-peer-urls={self.peer}", *options),
+        )
+        self.start()
+
     def pause_process(self) -> None:
         assert self._process is not None
         pause_process(self._process.pid)

@@ -9,19 +9,12 @@ from pathlib import Path
 import pytest
 from tests.server.engine.etcd.logs import writer
 from tests.server.engine.etcd.servers import EtcdServer, three
-from tests.server.engine.etcd.world import until
+from tests.server.engine.etcd.world import member, until
 
 from waypost._server.engine.etcd.log_setup import find_epoch
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import CorruptData, TimedOut, Unavailable
-
-
-@pytest.fixture
-def server(tmp_path: Path) -> Iterator[EtcdServer]:
-    it = EtcdServer(tmp_path).start()
-    yield it
-    it.stop()
 
 
 @pytest.fixture
@@ -128,19 +121,7 @@ async def test_a_restored_etcd_is_refused_until_the_loss_is_accepted(
         backup = tmp_path / "backup"
         server.ctl("snapshot", "save", str(backup))
         await a.append(b"2", 2)
-    server.kill()
-    shutil.rmtree(server.directory)
-    server.ctl(
-        "snapshot",
-        "restore",
-        str(backup),
-        f"--data-dir={server.directory}",
-        f"--name={server.name}",
-        f"--initial-cluster={server.cluster}",
-        f"--initial-advertise-peer-urls={server.peer}",
-        "--initial-cluster-token=restored",
-    )
-    await asyncio.to_thread(server.start)
+    await asyncio.to_thread(server.restore, backup, "--initial-cluster-token=restored")
 
     with pytest.raises(CorruptData, match="accept-data-loss"):
         async with writer(settings):
@@ -166,3 +147,25 @@ async def test_an_etcd_that_is_not_there_is_told_by_its_address(server: EtcdServ
     with pytest.raises(TimedOut, match=server.endpoint):
         async with writer(_settings(server)):
             pass
+
+
+async def test_idle_node_reports_rejected_credentials_until_they_are_restored(
+    server: EtcdServer,
+) -> None:
+    grant = "role grant-permission app --prefix=true readwrite /waypost"
+    for command in (
+        *("user add root:root", "user grant-role root root", "user add app:app", "role add app"),
+        *(grant, "user grant-role app app", "auth enable"),
+    ):
+        server.ctl(*command.split())
+    async with member(EtcdSettings(endpoints=(server.endpoint,), user="app", password="app")) as a:
+        server.ctl("--user=root:root", "user", "revoke-role", "app", "app")
+        await until(
+            lambda: any("credentials" in each.message for each in a.node.problems.current())
+        )
+        assert not a.node.is_ready()[0]
+
+        server.ctl("--user=root:root", "user", "grant-role", "app", "app")
+        await until(lambda: not a.node.problems.current())
+        await a.register(1)
+        assert a.failures == []

@@ -140,10 +140,16 @@ class Init(msgspec.Struct, frozen=True):
     """The unique id of the upload. The keys of the state chunks contain this id."""
     chunks: int
     cluster_id: str
-    """The id of the etcd cluster. A different id shows that etcd was restored or replaced."""
+    """The id of the etcd cluster. Nodes refuse a log with a different value."""
     uploader: str
     chain: int = 0
     """The header checksum of the entry at index ``s``, which precedes the epoch's first entry."""
+    raft_term: int = 0
+    """A Raft term that etcd has reached."""
+    raft_surplus: int | None = None
+    """A number by which etcd's Raft index has exceeded its revision (see ``restores``)."""
+    registry_id: str = ""
+    """The cluster id that clients see since a restore was accepted, or "" if there was none."""
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):

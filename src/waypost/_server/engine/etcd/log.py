@@ -19,8 +19,16 @@ from typing import Any, Final, Protocol
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
 from waypost._protocol.problems import NodeProblem
-from waypost._server.engine.etcd.layout import Keys, LogEntry, SnapshotHead, entries_in
+from waypost._server.engine.etcd.layout import (
+    Init,
+    Keys,
+    LogEntry,
+    SnapshotHead,
+    decoded,
+    entries_in,
+)
 from waypost._server.engine.etcd.log_reader import Found, Position, read
+from waypost._server.engine.etcd.restores import read_registry_id, require_not_restored
 from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient, pause_after
@@ -111,6 +119,7 @@ class EtcdLog:
         self.is_sealed = False
         self.fresh_ns = 0
         """The latest time at which this node was known to have all committed entries."""
+        self._registry_id = ""
         self._clock = clock
         self._follower = follower
         self.writer = Writer(client, keys, node, self)
@@ -129,7 +138,7 @@ class EtcdLog:
         This delivers the entries that were already read into ``found``, claims this node's name in
         etcd, and starts watching for new entries.
         """
-        self.base = found.init.s
+        self.base, self._registry_id = found.init.s, found.init.registry_id
         # Reset the position, in case an earlier call failed partway.
         self.position = Position(1, 0)
         await self._take(found)
@@ -249,6 +258,10 @@ class EtcdLog:
             keys = self.keys
             request = rpc.watch_request(keys.head, keys.log_end, start, puts_only=True)
             try:
+                if is_broken:
+                    # A restore always breaks the watch. No append is acknowledged until the watch
+                    # has delivered its entry, so none is acknowledged on a restored log.
+                    await self._require_same_log()
                 async for response in self.client.watch(request):
                     failures = 0
                     if self._took_seal(response):
@@ -265,6 +278,16 @@ class EtcdLog:
                 failures += 1
                 is_denied = isinstance(error, Invalid)
                 await (asyncio.sleep(PROBE_S) if is_denied else pause_after(failures))
+
+    async def _require_same_log(self) -> None:
+        """Raise ``CorruptData`` if etcd was restored since this node started."""
+        client, keys, at = self.client, self.keys, self.position
+        if await read_registry_id(client, keys) != self._registry_id:
+            raise CorruptData(
+                "Another node was started with --accept-data-loss, which gave the registry a new "
+                "id. Restart this node."
+            )
+        await require_not_restored(client, keys, version=at.version, revision=at.revision)
 
     def _took_seal(self, response: rpc.WatchResponse) -> bool:
         for entry in entries_in(self.keys, response.events):
@@ -344,6 +367,7 @@ class EtcdLog:
                         rpc.get(self.keys.head),
                         rpc.get(self.writer.owner_key),
                         rpc.get(self.keys.seal),
+                        rpc.get(self.keys.init),
                     ]
                 )
             except (Unavailable, Invalid, Compacted) as error:
@@ -355,7 +379,7 @@ class EtcdLog:
                 self.writer.on_no_response(requested_at, error)
                 continue
             self.writer.on_response()
-            head, owner, seal = (each.one for each in response.ranges)
+            head, owner, seal, init = (each.one for each in response.ranges)
             if seal.create_revision and not head.create_revision:
                 # The other nodes have moved to the next epoch and deleted this log.
                 over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
@@ -369,6 +393,12 @@ class EtcdLog:
                     f"node has already seen version {known}. This means that etcd was restored "
                     "from a backup."
                 )
+            stored = decoded(init.value, Init, self.keys.init)
+            if (stored.cluster_id, stored.registry_id) != (
+                f"{self.client.cluster_id:x}",
+                self._registry_id,
+            ):
+                raise CorruptData("Another node found that etcd was restored from a backup.")
             self._passing.append((head.version, requested_ns, request_ids))
             self._pass_barriers()
 
@@ -389,7 +419,8 @@ class EtcdLog:
     async def _guarded(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
             await part()
-        except Exception as error:  # noqa: BLE001 - any error here is fatal
+        except Exception as symptom:  # noqa: BLE001 - any error here is fatal
+            error = await self._root_cause(symptom)
             if self._failure is None:
                 failure = (
                     error
@@ -401,6 +432,16 @@ class EtcdLog:
                 self._request_ids.clear()
                 self._barriers, self._passing = [], []
                 self._follower.ended(failure)
+
+    async def _root_cause(self, error: Exception) -> Exception:
+        """Return the error for a restore if there was one, because a restore has many symptoms."""
+        try:
+            await self._require_same_log()
+        except CorruptData as cause:
+            return cause
+        except (WaypostError, Compacted):
+            pass
+        return error
 
     def _fail_requests(self, error: WaypostError) -> None:
         request_ids, self._request_ids = self._request_ids, {}

@@ -27,6 +27,7 @@ from waypost._server.engine.etcd.layout import (
 )
 from waypost._server.engine.etcd.log_reader import Found, chunk_key, read, read_chunks
 from waypost._server.engine.etcd.preflight import check
+from waypost._server.engine.etcd.restores import accept_restore, require_not_restored, restore_error
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
@@ -70,7 +71,7 @@ async def find_epoch(
                 )
             epoch = decode_epoch(current.epoch)
             if accept_restored:
-                await _accept(client, keys_of(root, current.cluster, epoch))
+                await accept_restore(client, keys_of(root, current.cluster, epoch))
             return current.cluster, epoch
         cluster = secrets.token_hex(8)
         nid = secrets.randbelow((1 << 32) - 1) + 1
@@ -104,7 +105,8 @@ async def open_epoch(
     is skipped because the cluster has already run it.
 
     Raises:
-        CorruptData: The log in etcd belongs to another epoch or starts from a different state.
+        CorruptData: The log in etcd belongs to another epoch, starts from a different state or was
+            restored from a backup.
         Invalid: The prefix belongs to another registry, or etcd failed the preflight check.
         Unavailable: Another node must create the log first.
     """
@@ -113,9 +115,12 @@ async def open_epoch(
     current = current_key(root)
     uploaded: State | None = None
     for _ in range(_ATTEMPTS):
+        await require_not_restored(client, keys, version=held)
         found = await read(client, keys, None, held=held)
         if found is not None:
-            _compare(client, keys, found.init, epoch)
+            if is_member and found.init.registry_id:
+                raise restore_error(client, "a node without a data directory has accepted this")
+            _compare(keys, found.init, epoch)
             is_compared = uploaded is not None and uploaded.digest == found.init.digest
             if is_member and held == 1 and not is_compared:
                 await _compare_state(keys, found.init, state())
@@ -221,8 +226,8 @@ def _check_root(root: str, cluster: str, key: bytes, named: rpc.KeyValue) -> Non
         )
 
 
-def _compare(client: EtcdClient, keys: Keys, init: Init, epoch: Epoch) -> None:
-    """Raise an error if the stored log belongs to a different epoch or etcd cluster."""
+def _compare(keys: Keys, init: Init, epoch: Epoch) -> None:
+    """Raise an error if the stored log belongs to a different epoch."""
     if init.format != FORMAT:
         raise Invalid(
             f"The etcd log under {keys.prefix} was written by a newer version (format "
@@ -235,13 +240,6 @@ def _compare(client: EtcdClient, keys: Keys, init: Init, epoch: Epoch) -> None:
             f"continues from entry {epoch.first - 1}. They are different logs, so do not start "
             "this node."
         )
-    if init.cluster_id != f"{client.cluster_id:x}":
-        raise CorruptData(
-            f"The etcd at {client.endpoint} has cluster id {client.cluster_id:x}, but the "
-            f"registry's log was created in cluster {init.cluster_id}. It was swapped or restored "
-            "from a backup, so later acknowledged writes are lost. To continue with the "
-            "remaining data, start one node once with --accept-data-loss."
-        )
 
 
 async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None:
@@ -253,23 +251,6 @@ async def _compare_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None
         raise CorruptData(
             f"The initial state under {keys.prefix} in etcd, uploaded by node {init.uploader!r}, "
             "has diverged from this node's state. Stop both nodes and compare their data."
-        )
-
-
-async def _accept(client: EtcdClient, keys: Keys) -> None:
-    """Store the current etcd cluster id in the log's metadata.
-
-    This lets nodes use the log again after etcd has been restored from a backup.
-    """
-    found = (await client.range(rpc.range_request(keys.init))).one
-    if not found.create_revision:
-        return
-    init = decoded(found.value, Init, keys.init)
-    here = msgspec.structs.replace(init, cluster_id=f"{client.cluster_id:x}")
-    if here != init:
-        await client.txn(
-            [rpc.modified_at(keys.init, found.mod_revision)],
-            [rpc.put(keys.init, msgspec.json.encode(here))],
         )
 
 

@@ -207,6 +207,10 @@ class EtcdClient:
         """Return the size of etcd's database in bytes."""
         return rpc.parse_database_bytes(await self._call_with_retries(rpc.STATUS, b""))
 
+    async def raft_index(self) -> tuple[rpc.ResponseHeader, int]:
+        """Return the response header and the committed Raft index of one etcd member."""
+        return rpc.parse_raft_index(await self._call_with_retries(rpc.STATUS, b""))
+
     async def alarms(self) -> list[int]:
         """Return the types of the active alarms (1 for NOSPACE, 2 for CORRUPT)."""
         return rpc.parse_alarms(await self._call_with_retries(rpc.ALARM, b""))

@@ -49,6 +49,7 @@ class ResponseHeader(msgspec.Struct, frozen=True, gc=False):
 
     cluster_id: int = 0
     revision: int = 0
+    raft_term: int = 0
 
 
 class RangeResponse(msgspec.Struct, frozen=True):
@@ -252,6 +253,12 @@ def parse_database_bytes(encoded: bytes) -> int:
     return FieldValues(encoded).integer(3)
 
 
+def parse_raft_index(encoded: bytes) -> tuple[ResponseHeader, int]:
+    """Return the header and the committed Raft index from a ``STATUS`` response."""
+    response = FieldValues(encoded)
+    return _header(response), response.integer(5)
+
+
 def parse_alarms(encoded: bytes) -> list[int]:
     """Return the alarm types in an ``ALARM`` response (1 for NOSPACE, 2 for CORRUPT)."""
     return [FieldValues(each).integer(2) for each in FieldValues(encoded).repeated(2)]
@@ -264,7 +271,7 @@ def parse_token(encoded: bytes) -> str:
 
 def _header(response: FieldValues) -> ResponseHeader:
     values = FieldValues(response.octets(1))
-    return ResponseHeader(values.integer(1), values.integer(3))
+    return ResponseHeader(values.integer(1), values.integer(3), values.integer(4))
 
 
 def _key_value(encoded: bytes) -> KeyValue:

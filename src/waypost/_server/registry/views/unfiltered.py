@@ -109,6 +109,7 @@ class LocalView(ReadView):
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
     ) -> Watcher:
+        self._node.note_seen_by_client(since)
         # If the client's cache contains instances from remote sites, start from revision 0. That
         # forces a full snapshot, which is the only way to remove those instances from the cache.
         return self._begin(service, reader, 0 if options.holds_other_sites else since, options)

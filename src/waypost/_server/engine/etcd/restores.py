@@ -1,0 +1,134 @@
+"""Detect that etcd was restored from a backup, and let an operator accept the loss.
+
+A restore keeps etcd's cluster id if the peer URLs stay the same, so the id is not enough. A restore
+is also detected if the log is shorter than this node remembers, or if etcd's own Raft log has
+started over. The latter needs no memory on the node: each etcd revision takes at least one Raft
+entry, so the *surplus* of the Raft index over the revision never decreases. A restore keeps the
+revision but resets the index and the term. Nodes therefore record the surplus and the term in
+``P/init``, where they become part of every backup.
+
+The first node that detects a restore overwrites the cluster id in ``P/init``, so that all other
+nodes refuse the log too, including those of older versions. Accepting the loss gives the registry a
+new id, because its revisions will be used again.
+"""
+
+import contextlib
+import secrets
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._server.engine.etcd.layout import Init, Keys, decoded
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
+
+_RESTORED: Final = "restored"
+"""The value that replaces the etcd cluster id in ``P/init`` once a restore has been detected."""
+
+
+def restore_error(client: EtcdClient, evidence: str) -> CorruptData:
+    """Build the error for an etcd that has lost entries."""
+    return CorruptData(
+        f"The etcd at {client.endpoint} was replaced or restored from a backup ({evidence}), "
+        "so acknowledged writes may be lost. If the nodes have data directories, stop them and "
+        "run 'waypost cluster recover'. Otherwise, start one node once with --accept-data-loss."
+    )
+
+
+async def require_not_restored(
+    client: EtcdClient, keys: Keys, *, version: int = 0, revision: int = 0
+) -> None:
+    """Check the log for signs of a restore, and record etcd's Raft position for later checks.
+
+    ``version`` and ``revision`` are the highest version of the head key and the highest etcd
+    revision that this node has seen.
+
+    Raises:
+        CorruptData: etcd was restored from a backup, and no operator has accepted the loss.
+        Unavailable: etcd did not respond.
+    """
+    response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.head)])
+    stored, head = (each.one for each in response.ranges)
+    if not (stored.create_revision and head.create_revision):
+        return  # The log has not been created yet or was deleted, which the caller handles.
+    init, header = decoded(stored.value, Init, keys.init), response.header
+    if init.cluster_id == _RESTORED:
+        raise restore_error(client, "another node has detected this")
+    if init.cluster_id != f"{client.cluster_id:x}":
+        raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
+    index = await _raft_index(client, header.revision)
+    if head.version < version or header.revision < revision:
+        evidence = "it lacks changes that this node has seen"
+    elif header.raft_term < init.raft_term or (
+        index and init.raft_surplus is not None and index - header.revision < init.raft_surplus
+    ):
+        evidence = "its Raft log has started over"
+    else:
+        # If the update fails, the earlier record remains valid.
+        with contextlib.suppress(Unavailable, Invalid):
+            await _update(client, keys, stored, await _with_position(client, keys, init, index))
+        return
+    with contextlib.suppress(Unavailable, Invalid):
+        value = msgspec.json.encode(replace(init, cluster_id=_RESTORED))
+        await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
+    raise restore_error(client, evidence)
+
+
+async def accept_restore(client: EtcdClient, keys: Keys) -> None:
+    """Let nodes use the log again, under a new registry id.
+
+    Some restores cannot be detected, so the id also changes without evidence, unless other nodes
+    are already running on an accepted log.
+    """
+    try:
+        await require_not_restored(client, keys)
+    except CorruptData:
+        is_detected = True
+    else:
+        is_detected = False
+    response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.alive, keys.alive_end)])
+    stored, alive = response.ranges[0].one, response.ranges[1].kvs
+    if not stored.create_revision:
+        return
+    init = decoded(stored.value, Init, keys.init)
+    if init.registry_id and alive and not is_detected:
+        return
+    init = replace(init, cluster_id=f"{client.cluster_id:x}", registry_id=secrets.token_hex(8))
+    index = await _raft_index(client, response.header.revision)
+    # Write unconditionally, because a starting node may update the key at the same time.
+    value = msgspec.json.encode(await _with_position(client, keys, init, index))
+    await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
+
+
+async def read_registry_id(client: EtcdClient, keys: Keys) -> str:
+    """Return the id that the registry got when a restore was accepted, or "" if there was none."""
+    stored = (await client.range(rpc.range_request(keys.init))).one
+    return decoded(stored.value, Init, keys.init).registry_id if stored.create_revision else ""
+
+
+async def _raft_index(client: EtcdClient, revision: int) -> int:
+    """Return a Raft index at which etcd had reached ``revision``, or 0 if etcd does not tell."""
+    try:
+        header, index = await client.raft_index()
+    except Invalid:  # With authentication, etcd 3.6 reports its status only to the root role.
+        return 0
+    if header.revision < revision:
+        raise TimedOut(f"The etcd at {client.endpoint} lags behind its cluster. Try again.")
+    return index
+
+
+async def _with_position(client: EtcdClient, keys: Keys, init: Init, index: int) -> Init:
+    # Read the revision after the index, so that the result never exceeds the real surplus.
+    header = (await client.snapshot_of([rpc.get(keys.head)])).header
+    surplus = index - header.revision if index else None
+    return replace(init, raft_term=header.raft_term, raft_surplus=surplus)
+
+
+async def _update(client: EtcdClient, keys: Keys, stored: rpc.KeyValue, init: Init) -> None:
+    """Replace the value of ``P/init``, unless another node has just changed it."""
+    await client.txn(
+        [rpc.modified_at(keys.init, stored.mod_revision)],
+        [rpc.put(keys.init, msgspec.json.encode(init))],
+    )
