@@ -32,6 +32,7 @@ Its rules are:
 - Saved outcomes are bounded in bytes, are evicted fairly, and are removed with their identity.
 - Quotas also count nodes, the catalog operations of transactions, the output of checks, the ids of
   sessions, and keys by their size in UTF-8.
+- Cluster time also counts leader changes and downtime, so snapshots store the leader's wall clock.
 """
 NEWEST: Final = V3
 """The highest cluster version that this build supports. New clusters start with this version."""

@@ -3,7 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._server.registry.writes.cluster_time import ClusterTime
+from waypost._protocol.commands import LogBatch
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.writes.cluster_time import RECORD_EVERY_MS, ClusterClock, ClusterTime
 
 MS = 1_000_000
 
@@ -23,3 +27,29 @@ def test_it_never_runs_backwards(clock: list[int]) -> None:
 
     assert stamps == sorted(stamps)
     assert all(stamp >= 1_000 for stamp in stamps)
+
+
+def test_time_is_recorded_hourly_and_after_a_jump_while_a_token_can_expire() -> None:
+    catalog, wall_ms = Catalog(), [10**12]
+    catalog.now_ms, catalog.wall_ms = 5_000, wall_ms[0]
+    clock = ClusterClock(lambda: wall_ms[0])
+
+    def is_due(idle_ms: int, jump_ms: int = 0) -> bool:
+        wall_ms[0] = catalog.wall_ms + idle_ms + jump_ms
+        return clock.take_record_due(catalog, idle_ms * MS)
+
+    assert not is_due(0)
+    assert not is_due(100_000, jump_ms=10**9)
+    catalog.identities.next_end_ms = 10**10
+    assert not is_due(200_000)
+    assert is_due(300_000, jump_ms=-(10**9))
+    assert is_due(RECORD_EVERY_MS)
+
+
+def test_downtime_is_measured_from_a_snapshot() -> None:
+    catalog = Catalog()
+    apply_entry(catalog, 1, LogBatch(5_000, [], wall_ms=10**12))
+    loaded = load(dump(catalog))
+
+    assert ClusterClock(lambda: 10**12 + 700).read(loaded, 0) == 5_700
+    assert ClusterClock(lambda: 10**12 - 700).read(loaded, 0) == 5_000

@@ -83,6 +83,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS and catalog.version >= V3:
             catalog.origins.expire(index)
         catalog.now_ms = batch.stamp_ms
+    if batch.wall_ms and catalog.version >= V3:
+        catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed

@@ -25,7 +25,7 @@ payload is a positional MessagePack array whose first element is the frame kind:
     21 Owned    [21, [[resource, quota usage], ...]]
     22 Block    [22, history block]
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
-    24 Version  [24, cluster version]
+    24 Version  [24, cluster version, wall_ms (omitted if unknown)]
     9 Arrivals  [9, [[node, [revision, [service, ...]]], ...]]
     32 Mark     [32, revision at which windows last expired]
 
@@ -239,8 +239,9 @@ class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=Fa
     entries: list[EntryChanges]
 
 
-class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
+class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, omit_defaults=True, gc=False):
     cluster_version: int
+    wall_ms: int = 0
 
 
 _CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals
@@ -365,7 +366,7 @@ def _captured(
         nodes.revision,
     )
     return chain(
-        [head] if catalog.version == V1 else [head, _Version(catalog.version)],
+        [head] if catalog.version == V1 else [head, _Version(catalog.version, catalog.wall_ms)],
         _access_frames(catalog) if has_access else (),
         _keyspace_frames(catalog) if has_keyspace else (),
         _session_frames(sessions),
@@ -533,6 +534,7 @@ class _Loader:
                 self._take_head(payload)
             case _Version():
                 self._take_version(payload.cluster_version)
+                self._catalog.wall_ms = payload.wall_ms
             case _Sessions():
                 self._take_sessions(payload)
             case _Records():

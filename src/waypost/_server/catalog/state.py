@@ -109,6 +109,8 @@ class Catalog:
         """The index of the last applied log entry."""
         self.now_ms = 0
         """The cluster time, which is the highest timestamp of any applied entry."""
+        self.wall_ms = 0
+        """The leader's wall clock at cluster time ``now_ms``, or 0 if it is unknown."""
         self.serial = 0
         """The highest serial number that has been assigned so far.
 

@@ -2,20 +2,22 @@
 
 Every node regularly sends its peers its own log position and the members that it cannot reach. Each
 node therefore also knows about broken links between other members, and a lagging member is detected
-even if the leader's record of its progress is wrong.
+even if the leader's record of its progress is wrong. The reports also carry the cluster time.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from waypost._consensus.core.epoch import Peer
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.versions import V3
 from waypost._server.cluster.membership import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import Peers
 
@@ -37,6 +39,8 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     durable: int
     unreachable: list[int]
     """The ids of the members with which the sender has no working connection in both directions."""
+    cluster_ms: int = 0
+    """The sender's cluster time, or 0 if the sender has only an estimate."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
@@ -45,10 +49,9 @@ _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
 class PeerHealth:
     """One node's view of the health of the cluster's members."""
 
-    def __init__(
-        self, engine: MemberEngine, peers: Peers, calls: PeerCalls, clock: Callable[[], int]
-    ) -> None:
-        self._engine, self._peers, self._calls, self._clock = engine, peers, calls, clock
+    def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
+        self._node, self._engine, self._peers, self._calls = node, engine, peers, calls
+        self._clock = node.clock
         self._me = peers.me.nid
         self._reports: dict[int, tuple[int, HealthReport]] = {}
         """The time and content of each peer's latest report."""
@@ -57,7 +60,7 @@ class PeerHealth:
         self._targets: dict[int, tuple[int, int]] = {}
         """The index that each lagging node must reach next, and since when it has been missing."""
         self._unreachable: list[int] = []
-        self._checked_ns = clock()
+        self._checked_ns = node.clock()
         calls.serve(HEALTH, self._take_report)
 
     async def run(self) -> None:
@@ -65,13 +68,24 @@ class PeerHealth:
         while True:
             await asyncio.sleep(REPORT_EVERY_S)
             self._check(self._clock())
-            status = self._engine.member_status
-            report = HealthReport(self._engine.applied, status.durable, self._unreachable)
             for hello in self._peers.present:
-                self._calls.send_oneway(hello.nid, HEALTH, peer_frames.encode(report))
+                self.send_report(hello.nid)
+
+    def send_report(self, nid: int) -> None:
+        """Send this node's state to a peer."""
+        writes, engine = self._node.writes, self._engine
+        is_known = writes.cluster_clock.is_running and self._node.catalog.version >= V3
+        cluster_ms = writes.cluster_ms(self._clock()) if is_known else 0
+        durable = engine.member_status.durable
+        report = HealthReport(engine.applied, durable, self._unreachable, cluster_ms)
+        self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
-        self._reports[src] = self._clock(), _decode_report(body)
+        report, now_ns = _decode_report(body), self._clock()
+        if src in self._engine.member_status.epoch.members:
+            self._reports[src] = now_ns, report
+            if report.cluster_ms:
+                self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
         return b""
 
     def _check(self, now_ns: int) -> None:

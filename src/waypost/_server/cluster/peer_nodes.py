@@ -80,12 +80,13 @@ class Cluster:
             snapshots, self.peers.send, engine.snapshot_staged, self.name_of
         )
         self._snapshot_receiver.is_allowed = lambda: not engine.is_taking_snapshot
+        node.problems.watch(self._snapshot_receiver.task, "receiver of snapshots")
         self._rebalance = ClientRebalance()
-        health = PeerHealth(engine, self.peers, self.calls, clock)
-        node.problems.add_readiness(health.problems)
+        self._health = PeerHealth(node, engine, self.peers, self.calls)
+        node.problems.add_readiness(self._health.problems)
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "recording of node keys")
-        self._start(health.run(), "monitoring of the members")
+        self._start(self._health.run(), "monitoring of the members")
         self.serve = self.calls.serve
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
@@ -320,6 +321,7 @@ class Cluster:
 
     def peer_came(self, src: int) -> None:
         """Notify the engine that messages can now be sent to a peer."""
+        self._health.send_report(src)
         self._engine.peer_connected(src)
 
     def peer_left(self, src: int) -> None:

@@ -263,7 +263,7 @@ class SnapshotReceiver:
         self._on_staged = on_staged
         self._incoming: _IncomingSnapshot | None = None
         self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
-        self._task = asyncio.get_running_loop().create_task(self._work())
+        self.task = asyncio.get_running_loop().create_task(self._work())
         self.is_allowed: Callable[[], bool] = lambda: True
         """A callback that returns whether a snapshot may be received now.
 
@@ -282,8 +282,8 @@ class SnapshotReceiver:
 
     async def close(self) -> None:
         """Stop receiving and delete any incomplete file."""
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        self.task.cancel()
+        await asyncio.gather(self.task, return_exceptions=True)
         await self._drop()
 
     async def _work(self) -> None:

@@ -80,7 +80,7 @@ class Consumers:
         self._emptied: dict[ServiceName, int] = {}
         """The services that have lost their last instance.
 
-        Each value is a deadline in Unix milliseconds. Until the deadline, the service is reported
+        Each value is a deadline in cluster time. Until the deadline, the service is reported
         as missing even if no client watches it.
         """
 
@@ -94,12 +94,12 @@ class Consumers:
             for service in emptied:
                 self._emptied.pop(service, None)
                 self._emptied[service] = (
-                    0 if protocols[service] else applied.entry.wall_ms + MISSED_MS
+                    0 if protocols[service] else applied.entry.at_ms + MISSED_MS
                 )
             while len(self._emptied) > EMPTIED_MAX:
                 del self._emptied[next(iter(self._emptied))]
 
-    def missing(self, catalog: Catalog, wall_ms: int) -> list[ServiceName]:
+    def missing(self, catalog: Catalog, cluster_ms: int) -> list[ServiceName]:
         """Return the services that have no instances but are expected to have some.
 
         A service is included if it lost its last instance recently or if clients still watch it.
@@ -107,7 +107,7 @@ class Consumers:
         wanted = (
             name
             for name, until_ms in self._emptied.items()
-            if name in self.by_service or wall_ms < until_ms
+            if name in self.by_service or cluster_ms < until_ms
         )
         return [name for name in wanted if name not in catalog.services.by_name]
 

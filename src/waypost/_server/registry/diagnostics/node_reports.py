@@ -61,7 +61,7 @@ def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
 
 
 def missing_services(node: Node) -> list[str]:
-    return node.observers.consumers.missing(node.catalog, node.wall_ms())
+    return node.observers.consumers.missing(node.catalog, node.writes.cluster_ms(node.clock()))
 
 
 async def handle_peer_call(node: Node, _: int, body: bytes) -> bytes:

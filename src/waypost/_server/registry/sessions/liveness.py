@@ -149,17 +149,19 @@ class Liveness:
             if catalog.services.orphan_count and now_ns - self._swept_ns >= SWEEP_NS:
                 self._swept_ns = now_ns
                 self._propose(Sweep())
-            end_ms = catalog.identities.next_end_ms
-            if (
-                end_ms
-                and now_ns - self._ended_ns >= SWEEP_NS
-                and end_ms <= writes.cluster_ms(now_ns)
-            ):
-                self._ended_ns = now_ns
-                self._propose(ExpireCredentials())
+            self._expire_credentials(now_ns)
         reports = self.pause.take_reports()
         for start in range(0, len(reports), REPORTS_PER_WRITE):
             self._offer([*reports[start : start + REPORTS_PER_WRITE]])
+
+    def _expire_credentials(self, now_ns: int) -> None:
+        catalog, clock = self._node.catalog, self._node.writes.cluster_clock
+        is_due = 0 < catalog.identities.next_end_ms <= clock.stamp(catalog, now_ns)
+        if now_ns - self._ended_ns >= SWEEP_NS and (
+            is_due or clock.take_record_due(catalog, now_ns)
+        ):
+            self._ended_ns = now_ns
+            self._propose(ExpireCredentials())
 
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:

@@ -1,16 +1,30 @@
 """Cluster time, the millisecond clock with which the leader stamps log entries.
 
-Cluster time continues from the highest applied timestamp and advances with the leader's monotonic
-clock. The clocks of different machines are therefore never compared, and cluster time never
-decreases. It pauses while there is no leader, so an outage does not expire leases.
+Tokens and invites expire in cluster time. It starts out as Unix time, never decreases, and advances
+with the monotonic clock of every running node. A leader change therefore loses no time, and a jump
+of a wall clock has no effect. A node that starts takes the time from a running peer. Only if there
+is none does the first leader use its wall clock, to measure the time since the latest entry.
 
-The offset is computed once, when a node becomes the leader. Recomputing it for each applied entry
-would lose one replication delay every time.
+Session leases do not use cluster time, so an outage does not expire them.
 """
+
+from collections.abc import Callable
+from typing import Final
+
+from waypost._protocol.versions import V3
+from waypost._server.catalog.state import Catalog
+
+RECORD_EVERY_MS: Final = 3_600_000
+"""The longest time without a log entry while a token or invite is due to expire.
+
+This bounds the time that is lost if the wall clock is set back while all nodes are down.
+"""
+JUMP_MS: Final = 60_000
+"""The smallest change of the wall clock that is recorded. It is far above the skew under NTP."""
 
 
 class ClusterTime:
-    """Generates the cluster timestamps that a leader writes into log entries.
+    """Advances a cluster time with the monotonic clock.
 
     Invariant: The result of ``stamp`` never decreases, even if ``now_ns`` decreases.
     """
@@ -27,3 +41,63 @@ class ClusterTime:
         stamp = self._base_ms + (now_ns - self._since_ns) // 1_000_000
         self._highest_ms = max(self._highest_ms, stamp)
         return self._highest_ms
+
+
+class ClusterClock:
+    """One node's source of cluster time."""
+
+    def __init__(self, wall_ms: Callable[[], int]) -> None:
+        self._wall_ms = wall_ms
+        self._time: ClusterTime | None = None
+        self._recorded_ms = 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this node has learned the time from a peer or has set it as the leader."""
+        return self._time is not None
+
+    def read(self, catalog: Catalog, now_ns: int) -> int:
+        """Return the cluster time, or an estimate if the clock is not running yet."""
+        if self._time is not None:
+            return self.stamp(catalog, now_ns)
+        if not catalog.wall_ms:
+            return catalog.now_ms or self._wall_ms()
+        return catalog.now_ms + max(0, self._wall_ms() - catalog.wall_ms)
+
+    def stamp(self, catalog: Catalog, now_ns: int) -> int:
+        """Return the timestamp for a new entry, and start the clock if it is not running."""
+        if self._time is None:
+            self._time = ClusterTime(self.read(catalog, now_ns), now_ns)
+        elif catalog.now_ms > self._time.stamp(now_ns):
+            self._time = ClusterTime(catalog.now_ms, now_ns)
+        return self._time.stamp(now_ns)
+
+    def follow(self, peer_ms: int, now_ns: int) -> None:
+        """Adopt the time of a peer whose clock is running, unless this clock is further ahead."""
+        if self._time is None or peer_ms > self._time.stamp(now_ns):
+            self._time = ClusterTime(peer_ms, now_ns)
+
+    def role_changed(self, catalog: Catalog) -> None:
+        """Restart from the latest entry if other leaders may run an older version.
+
+        The time of such a leader can lag far behind, and a jump would expire its tokens early.
+        """
+        if catalog.version < V3:
+            self._time = None
+
+    def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
+        """Return True if the leader should write an entry now, only to record the time."""
+        now_ms = self.stamp(catalog, now_ns)
+        if catalog.version < V3 or now_ms - self._recorded_ms < JUMP_MS:
+            return False
+        idle_ms = now_ms - catalog.now_ms
+        has_jumped = abs(self._wall_ms() - catalog.wall_ms - idle_ms) > JUMP_MS
+        if not (has_jumped or idle_ms >= RECORD_EVERY_MS):
+            return False
+        invites = catalog.trust.invites.values()
+        if catalog.identities.next_end_ms or any(
+            each.until_ms > catalog.now_ms for each in invites
+        ):
+            self._recorded_ms = now_ms
+            return True
+        return False

@@ -18,7 +18,7 @@ from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import speedups
 from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.timers import Timers
-from waypost._server.registry.writes.cluster_time import ClusterTime
+from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
 from waypost._server.registry.writes.full_disk import reject_unless_essential
 from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
@@ -60,7 +60,7 @@ class WriteQueue:
         self._clock = clock
         self._wall_ms = wall_ms
         self._log: OrderedLog | None = None
-        self._time: ClusterTime | None = None
+        self.cluster_clock = ClusterClock(wall_ms)
         self._is_flush_due = False
         self._is_retry_due = False
         self._timers = timers
@@ -127,7 +127,8 @@ class WriteQueue:
         if not self.leads:
             self.forwarding.flush(self.leader_nid)
         elif self._replica.has_open_batch and not log.is_busy:
-            batch_id, payload = self._replica.seal(self.cluster_ms(self._clock()), self._wall_ms())
+            stamp_ms = self.cluster_clock.stamp(self._replica.catalog, self._clock())
+            batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
 
     def cluster_ms(self, now_ns: int) -> int:
@@ -135,10 +136,7 @@ class WriteQueue:
 
         The result is never earlier than the latest timestamp that this node has applied.
         """
-        applied_ms = self._replica.catalog.now_ms
-        if self._time is None or applied_ms > self._time.stamp(now_ns):
-            self._time = ClusterTime(applied_ms or self._wall_ms(), now_ns)
-        return self._time.stamp(now_ns)
+        return self.cluster_clock.read(self._replica.catalog, now_ns)
 
     def changed(self, log: OrderedLog) -> bool:
         """Reroute pending writes after a leader change. Return True if this node became leader."""
@@ -157,8 +155,8 @@ class WriteQueue:
             self.leader_nid = leader
             if not every_node_appends:
                 forwarding.leader_lost(but=leader)
-        if self.leads and not led:
-            self._time = None
+        if self.leads != led:
+            self.cluster_clock.role_changed(replica.catalog)
         if self.leads and forwarding.has_waiting:
             waiting = forwarding.take_open() if every_node_appends else forwarding.take_all()
             for item in waiting.items:
