@@ -1,67 +1,103 @@
 # Prometheus alerting rules. They assume that a job named "waypost" scrapes every node.
+# Each rule fires when a node reports the problem of the same name, which 'waypost status' describes.
 # See docs/runbook.md for how to respond to each alert.
 groups:
   - name: waypost
     rules:
       - alert: WaypostNoQuorum
-        expr: max by (job) (waypost_hears_majority * waypost_has_leader) == 0 or max by (job) (up{job="waypost"}) == 0
+        expr: min by (job) (waypost_problems{kind="NoQuorum"}) > 0 or max by (job) (up{job="waypost"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The cluster has no quorum and is rejecting writes.", runbook: "docs/runbook.md#waypostnoquorum"}
       - alert: WaypostMemberDown
-        expr: max by (job) (waypost_members - waypost_members_up) > 0 unless max by (job) (waypost_hears_majority) == 0
+        expr: max by (job) (waypost_problems{kind=~"MemberDown|NoQuorum"}) > 0 unless min by (job) (waypost_problems{kind="NoQuorum"}) > 0
         for: 3m
         labels: {severity: warning}
         annotations: {summary: "A cluster member is down or unreachable.", runbook: "docs/runbook.md#waypostmemberdown"}
       - alert: WaypostMemberBehind
-        expr: waypost_peer_lag_entries > 200
+        expr: max by (job) (waypost_problems{kind="MemberBehind"}) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "Member {{ $labels.peer }} is {{ $value }} log entries behind the leader.", runbook: "docs/runbook.md#waypostmemberbehind"}
+        annotations: {summary: "A reachable member is not catching up with the log.", runbook: "docs/runbook.md#waypostmemberbehind"}
       - alert: WaypostFrequentElections
-        expr: max by (job) (increase(waypost_elections_total[15m])) > 5
+        expr: max by (job) (waypost_problems{kind="FrequentElections"}) > 0
         labels: {severity: warning}
         annotations: {summary: "The leader changed more than 5 times in 15 minutes.", runbook: "docs/runbook.md#waypostfrequentelections"}
       - alert: WaypostSlowDisk
-        expr: histogram_quantile(0.5, rate(waypost_disk_sync_seconds_bucket[15m])) > 0.05
+        expr: waypost_problems{kind="SlowDisk"} > 0
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The median disk sync time on {{ $labels.instance }} exceeds 50 ms.", runbook: "docs/runbook.md#waypostslowdisk"}
       - alert: WaypostDiskFull
-        expr: waypost_has_disk_space == 0
+        expr: waypost_problems{kind="DiskFull"} > 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The disk of {{ $labels.instance }} is full or failing.", runbook: "docs/runbook.md#waypostdiskfull"}
+      - alert: WaypostSnapshotFailing
+        expr: waypost_problems{kind="SnapshotFailing"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot write snapshots, so its log keeps growing.", runbook: "docs/runbook.md#waypostsnapshotfailing"}
+      - alert: WaypostAuditLogFailing
+        expr: waypost_problems{kind="AuditLogFailing"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} is losing audit lines.", runbook: "docs/runbook.md#waypostauditlogfailing"}
+      - alert: WaypostEtcdFailing
+        expr: waypost_problems{kind="EtcdFailing"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} cannot write to etcd, or etcd has lost data.", runbook: "docs/runbook.md#waypostetcdfailing"}
       - alert: WaypostFewFilesLeft
-        expr: process_open_fds{job="waypost"} / process_max_fds > 0.7
+        expr: waypost_problems{kind="FewFilesLeft"} > 0
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} is using more than 70% of its file descriptors.", runbook: "docs/runbook.md#waypostfewfilesleft"}
+      - alert: WaypostComponentDown
+        expr: waypost_problems{kind="ComponentDown"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "A listener or background task of {{ $labels.instance }} is not running.", runbook: "docs/runbook.md#waypostcomponentdown"}
       - alert: WaypostServiceDown
         expr: max by (job, service) (waypost_service_pickable) == 0
         for: 2m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/runbook.md#waypostservicedown"}
       - alert: WaypostLeasesExpiring
-        expr: sum by (job) (increase(waypost_leases_expired_total[15m])) > 20
+        expr: max by (job) (waypost_problems{kind="LeasesExpiring"}) > 0
         labels: {severity: warning}
-        annotations: {summary: "More than 20 leases expired in 15 minutes.", runbook: "docs/runbook.md#waypostleasesexpiring"}
+        annotations: {summary: "Unusually many leases expired in 15 minutes.", runbook: "docs/runbook.md#waypostleasesexpiring"}
       - alert: WaypostEvictionPaused
         expr: max by (job) (waypost_eviction_paused) > 0
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "Many providers fell silent together, and {{ $value }} instances will be removed within 5 minutes.", runbook: "docs/runbook.md#waypostevictionpaused"}
       - alert: WaypostBackupOverdue
-        expr: waypost_backup_age_seconds > 2 * waypost_backup_interval_seconds + 60
+        expr: waypost_problems{kind="BackupOverdue"} > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "The scheduled backup on {{ $labels.instance }} is overdue.", runbook: "docs/runbook.md#waypostbackupoverdue"}
+        annotations: {summary: "The scheduled backup on {{ $labels.instance }} is failing or overdue.", runbook: "docs/runbook.md#waypostbackupoverdue"}
       - alert: WaypostCredentialEnding
-        expr: max by (job) (waypost_tokens_ending) > 0 or waypost_certificate_left_seconds < 14 * 86400
+        expr: max by (job) (waypost_problems{kind="CredentialEnding"}) > 0
         labels: {severity: warning}
         annotations: {summary: "A token or TLS certificate expires soon.", runbook: "docs/runbook.md#waypostcredentialending"}
+      - alert: WaypostInsecureAccess
+        expr: max by (job) (waypost_problems{kind="InsecureAccess"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "Clients are not secured, or a token was sent in plaintext.", runbook: "docs/runbook.md#waypostinsecureaccess"}
       - alert: WaypostSiteLinkDown
         expr: waypost_site_up == 0
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "The link from {{ $labels.instance }} to site {{ $labels.site }} is down.", runbook: "docs/runbook.md#waypostsitelinkdown"}
+      - alert: WaypostSyncFailing
+        expr: max by (job) (waypost_problems{kind="SyncFailing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The sync with another registry is failing or incomplete.", runbook: "docs/runbook.md#waypostsyncfailing"}
+      - alert: WaypostUpgradeUnfinished
+        expr: max by (job) (waypost_problems{kind="UpgradeUnfinished"}) > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations: {summary: "An upgrade was started but not finished.", runbook: "docs/runbook.md#waypostupgradeunfinished"}

@@ -1,9 +1,10 @@
-/* Loaded into a node: its disk is slow, stuck or full while a file $BAD_DISK/PID.FAULT exists.
-   If $SYNC_MS is set, every sync takes that much longer. */
+/* Loaded into a node: its disk is slow, stuck, full or rejects snapshots while a file
+   $BAD_DISK/PID.FAULT exists. If $SYNC_MS is set, every sync takes that much longer. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -27,6 +28,11 @@ int fdatasync(int file) {
     if (is("slow")) usleep(70000);
     while (is("stuck")) usleep(10000);
     return syscall(SYS_fdatasync, file);
+}
+
+int renameat(int from_dir, const char *from, int to_dir, const char *to) {
+    if (is("nosnap") && strstr(to, ".snap")) return errno = EIO, -1;
+    return syscall(SYS_renameat2, from_dir, from, to_dir, to, 0);
 }
 
 int posix_fallocate64(int file, off64_t at, off64_t size) {

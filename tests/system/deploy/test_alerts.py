@@ -1,194 +1,121 @@
-"""Each rule in deploy/alerts.yml fires in its intended state, and in no other.
+"""Every health signal reports each failure in the runbook, and clears after the repair."""
 
-The test moves a real cluster through the states. For each state, promtool receives the earlier
-metrics, followed by the current metrics repeated for seven minutes.
-"""
-
-import asyncio
 import json
-import os
 import re
-import resource
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import httpx2
 import pytest
+from playwright.sync_api import Page, expect
 
-import waypost
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess
-from waypost._client.admin import request_access
-from waypost._protocol.identities import Grants
-from waypost._protocol.wire import AccessRequest
+from tests.system.console.browser import chromium
+from tests.system.deploy.failures import FAILURES, Lab, until
+from tests.system.processes.cluster import NodeProcess
+from waypost._protocol.problems import KINDS
 
 ROOT = Path(__file__).parents[3]
 RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
-Scrape = dict[str, str]
+RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 
 
-def scrape(cluster: ClusterProcesses) -> Scrape:
-    found: Scrape = {}
-    for node in cluster.nodes.values():
-        text = (
-            httpx2.get(f"http://{node.http}/metrics", verify=False).text + "up 1"
-            if node.is_running
-            else "up 0"
-        )
+@pytest.fixture(scope="module")
+def page() -> Iterator[Page]:
+    with chromium() as page:
+        yield page
+
+
+def scrape(lab: Lab) -> dict[str, str]:
+    series: dict[str, str] = {}
+    for node in lab.nodes:
+        text = lab.request(node, "GET", "/metrics").text + "up 1" if node.is_running else "up 0"
         for name, labels, value in re.findall(r"^(\w+)(?:\{(.*)\})? (\S+)$", text, re.MULTILINE):
-            found[f'{name}{{job="waypost",instance="{node.name}",{labels}}}'] = value
-    return found
+            series[f'{name}{{job="waypost",instance="{node.name}",{labels}}}'] = value
+    return series
 
 
-def objection(before: Scrape, now: Scrape, alert: str, folder: Path) -> str:
-    """What promtool says if not exactly this alert fires; the empty name stands for none."""
-    series = [
-        {
-            "series": name,
-            "values": " ".join([before.get(name, "_")] * 15 + [now.get(name, "stale")] * 8),
+def alerts_are(lab: Lab, *kinds: str) -> Callable[[], bool]:
+    """Return a check that exactly these alerts fire if the current metrics last for two days."""
+
+    def check() -> bool:
+        series = [{"series": name, "values": f"{value}x50"} for name, value in scrape(lab).items()]
+        firing = {
+            "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": "48h",
+            "exp_samples": [{"labels": f'{{alertname="Waypost{k}"}}', "value": 1} for k in kinds],
         }
-        for name in before | now
-    ]
-    firing = {
-        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
-        "eval_time": "22m",
-        "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else [],
-    }
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
-    (folder / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
-    code, output = subprocess.getstatusoutput(f"promtool test rules {folder}/test.yml")
-    return output if code else ""
-
-
-async def states(
-    cluster: ClusterProcesses, folder: Path, registry: waypost.Registry
-) -> AsyncIterator[str]:
-    """Yields the alert of each state, and the empty name when that is mended."""
-
-    async def follower() -> NodeProcess:
-        leader = await cluster.leader()
-        return next(each for each in cluster.running if each is not leader)
-
-    async def write(count: int, size: int = 1) -> None:
-        async with httpx2.AsyncClient(
-            base_url=f"http://{(await cluster.leader()).http}", verify=False
-        ) as http:
-            for _ in range(count):
-                await http.put("/v1/kv/k", content=os.urandom(size))
-
-    yield ""
-    async with registry.register("orders", port=1, health="critical"):
-        yield "WaypostServiceDown"
-    for fault, alert, writes in (
-        ("slow", "SlowDisk", (20,)),
-        ("stuck", "MemberBehind", (250,)),
-        ("full", "DiskFull", (80, 400_000)),
-    ):
-        yield ""
-        (flag := folder / f"{(await follower()).process.pid}.{fault}").touch()
-        await write(*writes)
-        yield f"Waypost{alert}"
-        flag.unlink()
-    yield ""
-    for _ in range(7):
-        await cluster.transfer_from(await cluster.leader())
-    yield "WaypostFrequentElections"
-    node = await follower()
-    for number in range(25):
-        for other in "abc":  # These keep the service up, and keep eviction from being paused.
-            await registry.register(f"s{number}", id=other, port=1, ttl=0)
-        httpx2.put(
-            f"http://{node.http}/api/v1/services/s{number}/instances/i",
-            json={"host": "127.0.0.1", "port": 1, "ttl": 0.5},
-            verify=False,
+        test = {"interval": "1h", "input_series": series, "promql_expr_test": [firing]}
+        path = lab.folder / "test.yml"
+        path.write_text(
+            json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]})
         )
-    yield "WaypostLeasesExpiring"
-    silent = [f"http://{node.http}/api/v1/services/silent/instances/i{n}" for n in range(3)]
-    await registry.register("silent", port=1, ttl=0)
-    for url in silent:
-        httpx2.put(url, json={"host": "127.0.0.1", "port": 1, "ttl": 2}, verify=False)
-    yield "WaypostEvictionPaused"
-    for url in silent:
-        httpx2.delete(url, verify=False)
-    last = {"host": "127.0.0.1", "port": 1, "ttl": 0.5}
-    httpx2.put(f"http://{node.http}/api/v1/services/alone/instances/i", json=last, verify=False)
-    yield "WaypostServiceDown"
-    await registry.register("alone", port=1, ttl=0)
-    limits = resource.prlimit(pid := node.process.pid, resource.RLIMIT_NOFILE)
-    resource.prlimit(
-        pid, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{pid}/fd")) + 6, limits[1])
-    )
-    yield "WaypostFewFilesLeft"
-    resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
-    await request_access(
-        node.address, AccessRequest("allow", "ann", Grants(resolve=("*",)), bytes(32), 3_600_000)
-    )
-    yield "WaypostCredentialEnding"
-    await request_access(node.address, AccessRequest("revoke", "ann"))
-    node.kill()
-    yield "WaypostMemberDown"
-    for option, value, alert in (
-        ("BACKUP_DIR", "/dev/null/backups", "WaypostBackupOverdue"),
-        ("SITE", "far=127.0.0.1:1", "WaypostSiteLinkDown"),
-    ):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(f"WAYPOST_SERVE_{option}", value)
-            node.begin()
-        node.wait_ready()
-        yield alert
-        node.kill()
-    cluster.running[0].kill()
-    yield "WaypostNoQuorum"
+        return subprocess.run(["promtool", "test", "rules", path], check=False).returncode == 0
+
+    return check
 
 
-@pytest.mark.timeout(400)  # some twenty states, and promtool for each
-async def test_each_rule_fires_in_its_state_and_in_no_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def require_red(lab: Lab, node: NodeProcess, kind: str, severity: str) -> None:
+    code, status = lab.run(node, "status", "--json")
+    assert (kind, severity) in {(each["kind"], each["severity"]) for each in status["problems"]}
+    assert code == (0 if severity == "warning" else 5)
+
+    no_ports = ("--port", "0", "--http-port", "0", "--dns-port", "0")
+    code, doctor = lab.run(node, "doctor", "--json", *no_ports)
+    ratings = {each["state"] for each in doctor["findings"] if f"Waypost{kind} " in each["remedy"]}
+    assert ratings == {RATINGS[severity]}
+    assert code == 5 or severity == "warning"
+
+    assert lab.request(node, "GET", "/readyz").status_code == (
+        503 if severity == "critical" else 200
+    )
+    until(lambda: f"WARNING waypost.server: {kind}: " in node.log.read_text())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_failure_turns_every_signal_red_until_it_is_repaired(
+    kind: str, lab: Lab, page: Page
 ) -> None:
-    subprocess.run(
-        [
-            "cc",
-            "-shared",
-            "-fPIC",
-            "-o",
-            tmp_path / "disk.so",
-            Path(__file__).with_name("bad_disk.c"),
-        ],
-        check=True,
-    )
-    monkeypatch.setenv("LD_PRELOAD", str(tmp_path / "disk.so"))
-    monkeypatch.setenv("BAD_DISK", str(tmp_path))
-    cluster, fired, exported = ClusterProcesses(tmp_path), set(), set()
-    try:
-        before = scrape(cluster.start())
-        async with waypost.connect(
-            ",".join(cluster.addresses), cache_dir=None, timeout=30
-        ) as registry:
-            async for alert in states(cluster, tmp_path, registry):
-                for _ in range(25):
-                    now = scrape(cluster)
-                    output = objection(before if alert else now, now, alert, tmp_path)
-                    await asyncio.sleep(0.3)
-                    if not output:
-                        break
-                assert not output
-                before = scrape(cluster)
-                fired.add(alert)
-                exported |= {name.partition("{")[0] for name in now}
-    finally:
-        cluster.stop()
+    severity, scenario = FAILURES[kind]
+    steps = scenario(lab)
+    shown = page.locator(f"main [data-kind={kind}]").first
 
-    assert fired == {"", *ALERTS}
-    assert (
-        set(re.findall(r"\b(?:waypost|process)_\w+", (ROOT / "deploy/grafana.json").read_text()))
-        <= exported
-    )
+    node = next(steps)
+    until(lambda: kind in lab.problems(node))
+    require_red(lab, node, kind, severity)
+    until(alerts_are(lab, kind))
+    page.set_extra_http_headers(lab.headers)
+    page.goto(f"http://{node.http}/")
+    expect(shown).to_have_class("verdict warn" if severity == "warning" else "verdict bad")
+    expect(page.locator("#alarm strong")).to_have_count(int(severity != "warning"))
+    page.goto("about:blank")
+
+    assert next(steps, None) is None
+    until(lambda: not any(map(lab.problems, lab.nodes)))
+    until(alerts_are(lab))
+    assert lab.request(node, "GET", "/readyz").status_code == 200
+    page.goto(f"http://{node.http}/")
+    expect(page.locator("main")).to_contain_text("accepted")
+    expect(shown).to_have_count(0)
+    expect(page.locator("#alarm")).to_be_empty()
+    page.goto("about:blank")
 
 
-def test_each_rule_has_its_entry_in_the_runbook() -> None:
-    assert re.findall(r"^## (\w+)", (ROOT / "docs/runbook.md").read_text(), re.MULTILINE) == ALERTS
+def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
+    runbook = (ROOT / "docs/runbook.md").read_text()
+
+    assert [f"Waypost{kind}" for kind in KINDS] == ALERTS
+    assert re.findall(r"^## (\w+)", runbook, re.MULTILINE) == ALERTS
     assert re.findall(r"runbook.md#(\w+)", RULES.read_text()) == list(map(str.lower, ALERTS))
+    assert set(FAILURES) == set(KINDS)
+
+
+def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
+    leader, *_ = lab.cluster("--backup-dir", str(lab.folder / "backups"))
+    lab.register(leader, "orders")
+    used = re.findall(r"\b(?:waypost|process)_\w+", (ROOT / "deploy/grafana.json").read_text())
+
+    until(lambda: set(used) <= {name.partition("{")[0] for name in scrape(lab)})
 
 
 def test_prometheus_can_read_every_query_of_the_dashboard(tmp_path: Path) -> None:

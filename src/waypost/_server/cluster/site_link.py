@@ -106,6 +106,9 @@ class SiteLinks:
         for site in self.sites:
             if site.cluster == node.cluster:
                 raise Invalid(self._why_duplicate(site, site.cluster), field="site")
+        for link in self._links:
+            for task in link.workers:
+                node.problems.watch(task, f"link to site {link.site.name}")
         return Sites(node, own_name, self.sites)
 
     async def close(self) -> None:
@@ -149,14 +152,18 @@ class SiteLink:
         This node delays removing these instances, so that their providers have time to register
         them again.
         """
+        self.workers: list[asyncio.Task[None]] = []
+        """The tasks that run for as long as the link is open."""
         self._held_until = 0.0
         self._changed_at_s = 0.0
         self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
 
     def open(self) -> None:
         self._channel.open(self)
-        self._tasks.add(asyncio.create_task(self._notice_silence()))
-        self._tasks.add(asyncio.create_task(self._work()))
+        self.workers = [
+            asyncio.create_task(each) for each in (self._notice_silence(), self._work())
+        ]
+        self._tasks.update(self.workers)
 
     async def close(self) -> None:
         await self._channel.close()
