@@ -38,7 +38,7 @@ class Trio:
         return str(self.directory / name)
 
     @contextmanager
-    def serving(self, *names: str, is_majority: bool = True) -> Iterator[dict[str, Running]]:
+    def serving(self, *names: str) -> Iterator[dict[str, Running]]:
         """Run some of them; they are killed at the end of the block."""
         line = ",".join(f"{name}={at}" for name, at in self.addresses.items())
         with ExitStack() as stack:
@@ -58,10 +58,7 @@ class Trio:
                 ]
                 running[name] = stack.enter_context(self.world.running(*arguments))
             for each in running.values():
-                if is_majority:
-                    each.ready = each.line()
-                else:
-                    each.wait_for_error("Waiting for")
+                each.ready = each.line()
             yield running
             for each in running.values():
                 each.process.kill()
@@ -226,5 +223,6 @@ def test_people_see_what_each_holds_and_are_asked(trio: Trio, typed: str, code: 
 
 
 def test_an_unreachable_cluster_stays_so_until_it_is_recovered(trio: Trio) -> None:
-    with trio.serving("b", is_majority=False) as running:
+    with trio.serving("b") as running:
+        running["b"].wait_for_error("no quorum")
         assert running["b"].process.poll() is None, "it waits for the others"

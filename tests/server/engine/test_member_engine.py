@@ -1,6 +1,7 @@
 """A node on a simulated disk retains acknowledged writes, and reports disk failures."""
 
 import asyncio
+import errno
 import random
 import time
 from collections.abc import Callable
@@ -9,7 +10,7 @@ import msgspec
 import pytest
 
 from simulator.simdisk import SimDisk
-from waypost._protocol.commands import Attach, Expire, PutKey, Register
+from waypost._protocol.commands import Attach, Deregister, Expire, PutKey, Register
 from waypost._protocol.wire import Resolve
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots
@@ -347,3 +348,29 @@ async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(20):
         while not condition():
             await asyncio.sleep(0.005)
+
+
+async def test_node_on_a_read_only_file_system_serves_reads_and_resumes() -> None:
+    def refuse_changes(operation: str, name: str) -> None:
+        if operation in ("create", "write", "rename", "unlink"):
+            raise OSError(errno.EROFS, "Read-only file system", name)
+
+    world = World(SimDisk())
+    await world.open()
+    await world.register(1)
+    await world.node.stop()
+    world.disk.before = refuse_changes
+
+    await world.open()
+    assert await world.state() == {"o-1": "1"}
+    assert not world.registry.is_ready()[0]
+    with pytest.raises(ReadOnly):
+        await world.registry.write([Deregister("orders", "o-1")])
+
+    world.disk.before = None
+    await until(lambda: world.registry.is_ready()[0])
+    await world.register(2)
+    await world.node.stop()
+    await world.open()
+    assert await world.state() == {"o-1": "1", "o-2": "1"}
+    await world.node.stop()

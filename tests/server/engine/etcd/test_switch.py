@@ -220,3 +220,20 @@ async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed
             await follower.registry.cluster(ClusterRequest("switch", engine="etcd"))
         assert at_epoch(follower, 1, "raft")
         await register(follower, "all is well")
+
+
+async def test_member_restarted_while_etcd_is_down_serves_its_last_state(
+    tmp_path: Path, settings: EtcdSettings, etcd: EtcdServer
+) -> None:
+    async with scenario(tmp_path) as world:
+        await switch(world.nodes["a"], "etcd", settings)
+        await register(world.nodes["a"], "last")
+        await is_there(world, "last")
+        node = await down(world, "b")
+        etcd.pause_process()
+        try:
+            await up(world, "b", node)
+            assert has(node, "last")
+            assert node.node.is_cut_off
+        finally:
+            etcd.go_on()
