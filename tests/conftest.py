@@ -29,6 +29,8 @@ LANES = {
     "server/engine/etcd": "processes",
     "server/cluster/test_peer_nodes.py": "processes",
     "server/cluster/test_joining_again.py": "processes",
+    "server/cluster/test_member_search.py": "processes",
+    "system/procedures": "processes",
     "system/processes": "processes",
     "system/security/test_members.py": "processes",
     "system/security/test_on_machines.py": "processes",

@@ -117,7 +117,8 @@ def _address_text(text: str) -> str:
     type=_members,
     default="",
     metavar="A=H:P,B=H:P,C=H:P",
-    help="Bootstrap a new cluster with these members. --name must be one of them.",
+    help="Bootstrap a new cluster with these members, or find them at new addresses. --name must "
+    "be one of them.",
 )
 @click.option(
     "--join",
@@ -340,8 +341,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
         loop.add_signal_handler(number, stop, number)
     tune_gc()
     scheduler().reset_stalls()  # Loading the data is not a stall, because no client was served.
-    if is_insecure and server.node.catalog.mode != "open":
-        warn("Ignoring --insecure because this registry is already secured.")
+    _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     watch = server.node.problems.watch
     tasks = [watch(asyncio.create_task(_back_up(server)), "scheduled backup")]
@@ -363,6 +363,20 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
         warn(f"The shutdown did not finish within {STOP_S_MAX:g} s. Exiting immediately.")
         os._exit(1)
     return exits.OK
+
+
+def _warn_of_ignored_options(server: Server, *, is_insecure: bool) -> None:
+    node = server.node
+    if is_insecure and node.catalog.mode != "open":
+        warn("Ignoring --insecure because this registry is already secured.")
+    if node.keys.given is not None and not node.fingerprint:
+        warn("This registry does not use --secret-file yet. Run 'waypost secure' to enable it.")
+    engine = node.engine.status.engine
+    if is_given("engine") and server.config.node.engine != engine:
+        warn(
+            f"Ignoring --engine because this registry already uses the {engine} engine. Change it "
+            "with 'waypost cluster switch'."
+        )
 
 
 async def _back_up(server: Server) -> None:

@@ -110,7 +110,8 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
     """
     search = _ClusterSearch(node, commit, port.keys)
     loop = asyncio.get_running_loop()
-    port.enter(lambda: _BootstrapPeer(search))
+    port.enter(lambda: StartupConnection(search.respond))
+    search.bootstrap_if_complete()  # An initial cluster of one node waits for no response.
     others = [at for name, at in node.members.items() if name != node.name]
     pollers = [loop.create_task(search.poll(at)) for at in (*others, *node.seeds)]
     reporter = loop.create_task(search.keep_logging())
@@ -191,7 +192,7 @@ class _ClusterSearch:
             if response.name != self.node.name and self._at(response.name) == address:
                 self._without_cluster[response.name] = response.nid, key
                 self._common_version = min(self._common_version, response.max_cluster_version)
-                self._bootstrap_if_complete()
+                self.bootstrap_if_complete()
             else:
                 self._problems[address] = (
                     f"The node at this address is named {response.name!r}. Check the names in "
@@ -215,7 +216,8 @@ class _ClusterSearch:
             )
         )
 
-    def _bootstrap_if_complete(self) -> None:
+    def bootstrap_if_complete(self) -> None:
+        """Create the cluster if all its nodes have responded and this node has the lowest name."""
         node = self.node
         if self._known_names != set(node.members) or node.name != min(node.members):
             return
@@ -253,8 +255,16 @@ class _ClusterSearch:
         else:
             self.found.set_result(cluster)
 
-    def respond(self, request: BootstrapRequest) -> BootstrapResponse:
-        """Build the response to a peer's bootstrap request."""
+    def respond(self, transport: asyncio.BaseTransport, kind: int, body: bytes) -> bytes:
+        """Return the response to a peer's bootstrap request, and reject all other requests."""
+        fingerprint = self.keys.fingerprint
+        if kind != BOOTSTRAP:
+            why = "Check its log for the reason." if fingerprint else self.waiting
+            raise Unavailable(f"This node has no cluster yet. {why}")
+        require_secret(peer_credentials(transport), fingerprint)
+        return peer_frames.encode(self._response_to(peer_frames.decode_bootstrap_request(body)))
+
+    def _response_to(self, request: BootstrapRequest) -> BootstrapResponse:
         node = self.node
         if request.names != sorted(node.members) and request.names:
             raise Unavailable(
@@ -334,11 +344,11 @@ class _OneQuestion(asyncio.Protocol):
         self._chunks.put_nowait(b"")
 
 
-class _BootstrapPeer(asyncio.Protocol):
+class StartupConnection(asyncio.Protocol):
     """Handles an incoming connection from a peer or client before this node has a cluster."""
 
-    def __init__(self, search: _ClusterSearch) -> None:
-        self._search = search
+    def __init__(self, respond: Callable[[asyncio.BaseTransport, int, bytes], bytes]) -> None:
+        self._respond = respond
         self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
         self._transport: asyncio.Transport
 
@@ -356,17 +366,11 @@ class _BootstrapPeer(asyncio.Protocol):
             self._transport.abort()
 
     def _take(self, kind: int, frame_id: int, body: bytes) -> None:
-        fingerprint = self._search.keys.fingerprint
         try:
-            if kind != BOOTSTRAP:
-                why = "Check its log for the reason." if fingerprint else self._search.waiting
-                raise Unavailable(f"This node has no cluster yet. {why}")
-            require_secret(peer_credentials(self._transport), fingerprint)
-            response = self._search.respond(peer_frames.decode_bootstrap_request(body))
+            response = self._respond(self._transport, kind, body)
         except WaypostError as error:
             fault = wire.Fault(error.code, error.message)
             self._transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
             self._transport.close()
         else:
-            body = peer_frames.encode(response)
-            self._transport.write(encode_frame(BOOTSTRAP_RESPONSE, frame_id, body))
+            self._transport.write(encode_frame(BOOTSTRAP_RESPONSE, frame_id, response))

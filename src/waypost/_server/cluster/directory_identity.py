@@ -48,6 +48,8 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """The first cluster version if this node created the cluster, and otherwise 0."""
     fingerprint: str = ""
     """The fingerprint of the cluster secret at the last start, or empty if there was no secret."""
+    claimed_by: str = ""
+    """The host of a member of an existing cluster to which this node gave way, or else empty."""
 
 
 def generate_nid() -> int:

@@ -54,6 +54,8 @@ Membership changes are rare, so a short interval costs little CPU time overall.
 """
 JOIN_AGAIN_S: Final = 0.5
 """The interval between join requests. The delay keeps a joining node from flooding the leader."""
+ADDRESSES_EVERY_S: Final = 0.5
+"""How often the leader looks for members that have moved. Until then, clients get old addresses."""
 AWAY_NS: Final = 2_000_000_000
 """The time without contact after which a node is considered unreachable.
 
@@ -230,6 +232,8 @@ class Membership:
             async with asyncio.timeout(CHANGE_S):
                 await self._until(lambda: self._engine.member_status.released)
                 await self._security.record_nodes()
+                if self._engine.member_status.epoch.number != status.epoch.number:
+                    raise Unavailable("The cluster's members changed in the meantime. Try again.")
                 await self._engine.change(engine, members, leads, settings)
         except TimeoutError:
             raise TimedOut(
@@ -314,6 +318,39 @@ class Membership:
                 return False
             await asyncio.sleep(POLL_S)
         return True
+
+    # Addresses
+
+    async def keep_addresses(self) -> None:
+        """Store the new address of each member that has moved, while this node is the leader."""
+        complaint = ""
+        while True:
+            await asyncio.sleep(ADDRESSES_EVERY_S)
+            try:
+                async with self._one_at_a_time:
+                    await self._store_addresses()
+            except WaypostError as error:
+                if str(error) != complaint:
+                    complaint = str(error)
+                    log.warning("Cannot store the members' new addresses yet: %s", error)
+
+    async def _store_addresses(self) -> None:
+        status = self._engine.member_status
+        if status.leader != self._me.nid or not self._engine.can_append:
+            return
+        members = status.epoch.members
+        # An open link shows that a peer is reachable at the address that it advertises.
+        reachable = [hello for hello in self._peers.present if self._peers.is_up(hello.nid)]
+        moved = {
+            hello.nid: msgspec.structs.replace(peer, address=hello.address)
+            for hello in (self._me, *reachable)
+            if (peer := members.get(hello.nid)) and peer.address not in ("", hello.address)
+            if hello.address
+        }
+        if moved:
+            await self._change(status.epoch.engine, members | moved)
+            for peer in moved.values():
+                log.info("Stored the new address %s of node %s.", peer.address, peer.name)
 
     # Finding nodes
 

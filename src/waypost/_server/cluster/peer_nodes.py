@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 
 import msgspec
@@ -13,6 +13,7 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
+from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import LOAD, RENEW, RESPONSE_TIMEOUT_S, SEEN, PeerCalls
 from waypost._server.cluster.peer_health import PeerHealth
@@ -84,6 +85,9 @@ class Cluster:
         self._rebalance = ClientRebalance()
         self._health = PeerHealth(node, engine, self.peers, self.calls)
         node.problems.add_readiness(self._health.problems)
+        self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
+        self.on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None = None
+        """The handler for claims, or None if this node never gives way to another cluster."""
         self._tasks: list[asyncio.Task[None]] = []
         self._start(self.security.keep_recording(), "recording of node keys")
         self._start(self._health.run(), "monitoring of the members")
@@ -100,6 +104,14 @@ class Cluster:
     def join(self) -> None:
         """Start a task that sends a join request once this node has caught up with the log."""
         self._start(self.membership.join(), "request to join the cluster")
+
+    def search(self, configured: Iterable[str]) -> None:
+        """Start the tasks that look for missing members and store their new addresses."""
+        self._start(self._search.run(configured), "search for missing members")
+        self._start(self.membership.keep_addresses(), "recording of member addresses")
+
+    def _reconnect(self) -> None:
+        self.want({nid: peer.address for nid, peer in self._engine.member_status.peers.items()})
 
     def _start(self, work: Coroutine[object, None, None], name: str) -> None:
         self._tasks.append(self._node.problems.watch(asyncio.create_task(work), name))
@@ -204,8 +216,7 @@ class Cluster:
 
     def want(self, addresses: dict[int, str]) -> None:
         """Maintain connections to the given nodes."""
-        known = self._addresses
-        self.peers.want({nid: address or known.get(nid, "") for nid, address in addresses.items()})
+        self.peers.want({nid: self._search.address_of(nid, at) for nid, at in addresses.items()})
 
     def send_snapshot(self, nid: int, index: int) -> None:
         """Send the newest snapshot to a peer."""
@@ -263,7 +274,8 @@ class Cluster:
         request = peer_frames.decode_bootstrap_request(body)
         self.validate_peer(request.nid, credentials.key)
         status = self._engine.member_status
-        log.info("Node %s (%08x) at %s is joining.", request.name, request.nid, request.address)
+        if not request.has_cluster:
+            log.info("Node %s (%08x) at %s is joining.", request.name, request.nid, request.address)
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""
         cluster = self._me.cluster if epoch else ""
         addresses = dict(self._addresses)
@@ -279,6 +291,11 @@ class Cluster:
             addresses,
         )
         return peer_frames.encode(response)
+
+    def handle_claim(self, transport: asyncio.BaseTransport, body: bytes) -> None:
+        """Handle another cluster's notice that it expects a member at this node's address."""
+        if self.on_claim is not None:
+            self.on_claim(transport, body)
 
     # Called by the peer transport
 

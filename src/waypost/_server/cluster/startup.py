@@ -28,12 +28,15 @@ from waypost._consensus.storage.disk import NO_ROOM, Disk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.host_port import split_host_port
+from waypost._protocol.ip import is_loopback
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.bootstrap import BootstrapResult, NewNode, find_cluster
 from waypost._server.cluster.directory_identity import (
+    IDENTITY,
     DirectoryIdentity,
     generate_nid,
     read_identity,
@@ -41,6 +44,7 @@ from waypost._server.cluster.directory_identity import (
     write_identity,
 )
 from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
 from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
 from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log_setup import find_epoch
@@ -138,10 +142,11 @@ async def open_node(
     new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
     if config.etcd.endpoints:
         return await _open_over_etcd(config, clock, on_fatal, new_node)
-    shut: Callable[[], None] = _nothing
+    # A stack closes the disk only once, even if both the storage and this function clean up.
+    cleanup = contextlib.ExitStack()
     if disk is None and config.data_dir:
-        real = RealDisk(config.data_dir)
-        disk, shut = real, real.shut
+        disk = RealDisk(config.data_dir)
+        cleanup.callback(disk.shut)
     if disk is None:
         node = new_node(secrets.token_hex(8), Catalog())
         secured = config.must_be_secured
@@ -149,10 +154,16 @@ async def open_node(
         node.start(engine, waits_until_secured=secured, bootstraps_secured=secured)
         return node
     try:
+        is_new = IDENTITY not in disk.names()
         identity = await _identity(config, disk, port)
-        return _open(config, identity, disk, shut, clock, on_fatal, new_node)
+        guard = None
+        if port is not None and port.is_fixed and is_implicit(identity):
+            guard = ClaimGuard(identity, disk, config.data_dir, is_new=is_new)
+            if is_new and config.address and not is_loopback(split_host_port(config.address)[0]):
+                await guard.listen(port)
+        return _open(config, identity, disk, cleanup.close, clock, on_fatal, new_node, guard)
     except BaseException:
-        shut()
+        cleanup.close()
         raise
 
 
@@ -195,10 +206,6 @@ async def _open_over_etcd(
     if is_new:
         node.cluster_version.initialize(NEWEST)
     return node
-
-
-def _nothing() -> None:
-    """Do nothing. This is the cleanup callback that is used if the caller provided the disk."""
 
 
 def _validate(config: NodeConfig) -> None:
@@ -262,6 +269,7 @@ def _open(
     clock: Callable[[], int],
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
+    guard: ClaimGuard | None,
 ) -> Node:
     me, cluster_id = identity.nid, int(identity.cluster, 16)
     catalog, snapshots, wal, boot = _recover(config, identity, disk)
@@ -272,6 +280,7 @@ def _open(
         # joined and has not started an epoch yet, use the epoch that its peers sent.
         epoch = boot.epoch or boot.left
         begun = epoch or identity.epoch
+        _compare_options(config, me, boot.left or begun)
         lineage = cluster_id if begun is None else begun.lineage
         # Report the lineage to clients as the cluster id. After a disaster recovery, clients then
         # see a new id and discard their cached revisions.
@@ -297,8 +306,10 @@ def _open(
         config.address,
         build=own_build(),
     )
-    addresses = identity.addresses
-    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, random=random)
+    cluster = Cluster(
+        hello, node, engine, snapshots, identity.addresses, clock=clock, random=random
+    )
+    cluster.on_claim = None if guard is None else guard.watch(node, on_fatal)
     cluster.membership.external_logs = external_logs
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)
@@ -310,6 +321,7 @@ def _open(
         bootstraps_secured=identity.bootstraps_secured,
     )
     node.cluster_version.initialize(identity.initial_version)
+    cluster.search((*config.initial_cluster.values(), *config.seeds))
     if (config.initial_cluster or config.seeds) and not config.follows_only:
         cluster.join()
     return node
@@ -418,6 +430,8 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
             f"--name {identity.node}, or use a separate directory for this node.",
             field="name",
         )
+    if identity.claimed_by:
+        raise claimed_error(identity, config.data_dir)
     if not identity.cluster:
         identity = await _find_cluster(config, disk, identity, port)
     return identity
@@ -456,6 +470,29 @@ async def _find_cluster(
     )
     await find_cluster(node, port, commit)
     return found
+
+
+def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
+    """Reject or report the options that contradict the members in the data directory."""
+    if epoch is None:
+        return
+    if config.seeds and epoch.number == 1 and set(epoch.members) == {me}:
+        raise Invalid(
+            f"{config.data_dir} contains a registry of its own, so this node cannot join another "
+            "one. Empty the directory to join, or remove --join to keep that registry.",
+            field="join",
+        )
+    names = sorted(peer.name for peer in epoch.members.values())
+    if config.initial_cluster and sorted(config.initial_cluster) != names:
+        log.warning(
+            "--cluster lists %s, but the members in %s are %s. The option does not change the "
+            "members of an existing cluster. Use 'waypost cluster add' or 'remove' for that.",
+            ", ".join(sorted(config.initial_cluster)),
+            config.data_dir,
+            ", ".join(names),
+        )
+    if config.follows_only and me in epoch.members:
+        log.warning("Ignoring --learner because this node is already a voting member.")
 
 
 def _alone(lineage: int, nid: int, name: str) -> Epoch:

@@ -67,6 +67,10 @@ class PeerNodes(Protocol):
         """Handle a bootstrap request from a new node, and return the encoded response."""
         ...
 
+    def handle_claim(self, transport: asyncio.BaseTransport, body: bytes) -> None:
+        """Handle another cluster's notice that it expects a member at this node's address."""
+        ...
+
     async def handle(self, request: ClusterRequest) -> ClusterState:
         """Perform a client's membership request and return the cluster's state."""
         ...

@@ -29,6 +29,7 @@ BOOTSTRAP: Final = 66
 BOOTSTRAP_RESPONSE: Final = 67
 INVITED: Final = 68
 ADMITTED: Final = 69
+CLAIM: Final = 70
 
 # Frames between members
 PEER_PING: Final = 72
@@ -97,6 +98,8 @@ class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The list is empty if the sender is joining an existing cluster.
     """
+    has_cluster: bool = False
+    """True if the sender already has a cluster, and only wants to know who is at this address."""
 
 
 class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -141,6 +144,17 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     secret: str
     previous: str = ""
     """The previous cluster secret if a secret rotation is in progress, or else an empty string."""
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A notice that the sender's cluster expects one of its members at the receiver's address.
+
+    The notice has no response. It may be sent in plaintext, so it contains nothing secret.
+    """
+
+    cluster: str
+    name: str
+    """The name of the expected member."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -263,6 +277,7 @@ decode_bootstrap_request = msgspec.msgpack.Decoder(BootstrapRequest).decode
 decode_bootstrap_response = msgspec.msgpack.Decoder(BootstrapResponse).decode
 decode_invited = msgspec.msgpack.Decoder(Invited).decode
 decode_admitted = msgspec.msgpack.Decoder(Admitted).decode
+decode_claim = msgspec.msgpack.Decoder(Claim).decode
 decode_forward = msgspec.msgpack.Decoder(Forward).decode
 decode_forwarded = msgspec.msgpack.Decoder(Forwarded).decode
 decode_forward_failed = msgspec.msgpack.Decoder(ForwardFailed).decode

@@ -39,6 +39,8 @@ class NativePort:
         self.keys = keys or NodeKeys("", "")
         self.handshakes = HandshakeQueue()
         """The TLS handshake queue, which is shared with the node's other ports."""
+        self.is_fixed = port != 0
+        """False if the port number is chosen at random, so that no other node can expect it."""
         self._host = host
         self._port = port
         self._listeners: list[TlsListener] = []

@@ -9,6 +9,7 @@ inactivity. The first frame must not exceed ``HANDSHAKE_BYTES_MAX`` and must arr
 """
 
 import asyncio
+import contextlib
 import logging
 from typing import TYPE_CHECKING, Final, cast
 
@@ -25,7 +26,7 @@ from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority, scheduler
-from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, PEER_HELLO
+from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, CLAIM, PEER_HELLO
 from waypost.errors import (
     Denied,
     Invalid,
@@ -267,6 +268,11 @@ class NativeConnection(asyncio.Protocol):
         if kind == PEER_HELLO:
             self._leave()
             peers.accept(transport, body)
+            return True
+        if kind == CLAIM:
+            with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
+                peers.handle_claim(transport, body)
+            self.abort()
             return True
         if kind == BOOTSTRAP:
             try:

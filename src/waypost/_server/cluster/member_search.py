@@ -1,0 +1,123 @@
+"""Look for the members that a node cannot reach at their stored addresses.
+
+The log stores the address of each member, but the log cannot change without a quorum. After the
+machines have moved, the addresses in ``--cluster`` and ``--join`` are the only way to find them
+again. The node uses such an address only after a member has responded there, so an outdated command
+line does no harm. Once a quorum is connected, the leader stores the new addresses (see
+``Membership.keep_addresses``).
+
+A missing member may also have been replaced by a machine with an empty disk, so its stored address
+receives a claim (see ``second_registry``).
+"""
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from waypost._consensus.core.epoch import Peer
+from waypost._protocol.frames import encode_frame
+from waypost._server.cluster.bootstrap import send_request
+from waypost._server.cluster.second_registry import CLAIM_EVERY_S, send_claim
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest, Claim
+from waypost._server.transport.peers import Peers
+from waypost.errors import Invalid, WaypostError
+
+log = logging.getLogger("waypost.cluster")
+
+POLL_EVERY_S: Final = 1.0
+"""The interval between requests to a configured address while a member is missing.
+
+A member that starts later sends its own request at once, so a longer interval costs no time.
+"""
+
+
+class MemberSearch:
+    """One node's search for its missing members."""
+
+    def __init__(
+        self,
+        engine: MemberEngine,
+        peers: Peers,
+        stored: dict[int, str],
+        on_found: Callable[[], None],
+    ) -> None:
+        """Create the search. ``stored`` has addresses for members that have none in the log."""
+        self._engine, self._peers, self._stored, self._on_found = engine, peers, stored, on_found
+        self._found: dict[int, tuple[str, str]] = {}
+        """The address in the log and the actual address of each member that has moved."""
+
+    def address_of(self, nid: int, logged: str) -> str:
+        """Return the address at which to connect to a node whose log entry says ``logged``."""
+        outdated, actual = self._found.get(nid, (None, ""))
+        return actual if outdated == logged else logged or self._stored.get(nid, "")
+
+    async def run(self, configured: Iterable[str]) -> None:
+        """Poll the configured addresses and send claims until the task is canceled."""
+        others = set(configured) - {self._peers.me.address}
+        async with asyncio.TaskGroup() as group:
+            for address in others:
+                group.create_task(self._poll(address))
+            await self._claim(group)
+
+    def _missing(self) -> dict[int, Peer]:
+        members, peers = self._engine.member_status.epoch.members, self._peers
+        return {
+            nid: peer
+            for nid, peer in members.items()
+            if nid != peers.me.nid and not peers.is_up(nid)
+        }
+
+    async def _claim(self, group: asyncio.TaskGroup) -> None:
+        me, keys = self._peers.me, self._peers.keys
+        sending: dict[int, asyncio.Task[None]] = {}
+        while True:
+            await asyncio.sleep(CLAIM_EVERY_S)
+            sending = {nid: task for nid, task in sending.items() if not task.done()}
+            for nid, peer in self._missing().items():
+                if nid not in sending and (address := self.address_of(nid, peer.address)):
+                    claim = Claim(me.cluster, peer.name)
+                    sending[nid] = group.create_task(send_claim(address, claim, keys))
+
+    async def _poll(self, address: str) -> None:
+        """Check an address at startup unless the log has it, and whenever a member is missing."""
+        members = self._engine.member_status.epoch.members
+        is_due = all(peer.address != address for peer in members.values())
+        was_foreign = False
+        while True:
+            if is_due:
+                is_foreign = await self._ask(address)
+                if is_foreign and not was_foreign:
+                    log.warning(
+                        "The node at %s is not part of the cluster in this node's data directory. "
+                        "Correct --cluster or --join, or empty the directory to join that node.",
+                        address,
+                    )
+                was_foreign = is_foreign
+            await asyncio.sleep(POLL_EVERY_S)
+            is_connected = any(hello.address == address for hello in self._peers.present)
+            is_due = bool(self._missing()) and not is_connected
+
+    async def _ask(self, address: str) -> bool:
+        """Record which member is at an address. Return True if it belongs to another cluster."""
+        me = self._peers.me
+        request = BootstrapRequest(PEER_VERSION, me.nid, me.name, me.address, [], has_cluster=True)
+        frame = encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
+        try:
+            response, key = await send_request(address, frame, self._peers.keys)
+        except (OSError, ValueError, WaypostError) as error:
+            is_secret = isinstance(error, Invalid) and error.field == "secret"
+            return is_secret or isinstance(error, ssl.SSLCertVerificationError)
+        if response.cluster != me.cluster:
+            return bool(response.cluster)
+        member = self._missing().get(response.nid)
+        if member is not None and member.key in (b"", key):
+            self._found[response.nid] = (
+                member.address,
+                response.addresses.get(response.nid, address),
+            )
+            self._on_found()
+        return False

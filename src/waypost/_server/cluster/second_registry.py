@@ -1,0 +1,180 @@
+"""Keep the replacement of a lost machine from serving a second, empty registry.
+
+The first node of a cluster is started without ``--join`` or ``--cluster``, so the same command on
+an empty disk creates a new registry. The members of the old cluster therefore send a ``Claim`` to
+the address of each member that they cannot reach. A node that accepts the claim records it in its
+identity file and exits.
+
+The new node lacks the cluster secret, so it usually cannot verify a claim. It accepts an unverified
+claim only while it has nothing to lose (see ``ClaimGuard``). A claim never adds a node to a
+cluster, and never deletes data.
+"""
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from waypost._client.host_names import connect_to_any, server_names
+from waypost._consensus.storage.disk import Disk
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.host_port import split_host_port
+from waypost._server.cluster.bootstrap import StartupConnection
+from waypost._server.cluster.directory_identity import (
+    DirectoryIdentity,
+    read_identity,
+    write_identity,
+)
+from waypost._server.pki.node_keys import NodeKeys, peer_credentials
+from waypost._server.registry.node import Node
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import CLAIM, Claim
+from waypost._server.transport.peers import CONNECT_S
+from waypost._server.transport.port import NativePort
+from waypost.errors import Invalid, Unavailable
+
+CLAIM_EVERY_S: Final = 0.5
+"""The interval between claims. It is short, because a new registry waits for one interval."""
+LISTEN_S: Final = CONNECT_S + 2 * CLAIM_EVERY_S
+"""How long a new registry waits for a claim before it serves clients.
+
+The wait covers a connection attempt that began while the machine was down, and the next attempt.
+"""
+YOUNG_NS: Final = 600_000_000_000
+"""How long a new open registry accepts claims although it contains data.
+
+Providers register with an open registry by themselves, so data does not show that an operator
+wanted the registry. Ten minutes are enough for the other members to reboot.
+"""
+REPORT_NS: Final = 5_000_000_000
+"""How long an ignored claim is reported. The period spans several claims, so it has no gaps."""
+
+
+async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
+    """Send a claim over TLS if the node at ``address`` has the secret, or else in plaintext."""
+    frame = encode_frame(CLAIM, 0, peer_frames.encode(claim))
+
+    async def send(options: dict[str, Any]) -> None:
+        addresses = await server_names().resolve(host)
+        async with asyncio.timeout(CONNECT_S):
+            transport = await connect_to_any(asyncio.Protocol(), addresses, port, **options)
+        transport.write(frame)
+        transport.close()
+
+    with contextlib.suppress(OSError, ValueError):
+        host, port = split_host_port(address)
+        try:
+            await send(keys.dials)
+        except (ssl.SSLError, ConnectionResetError):
+            await send({})
+
+
+def claimed_error(identity: DirectoryIdentity, data_dir: str) -> Invalid:
+    """Build the error for a data directory whose node has accepted a claim."""
+    name = identity.node
+    return Invalid(
+        f"The node at {identity.claimed_by} belongs to an existing cluster that expects its member "
+        f"{name!r} at this address, but {data_dir} contains a new, separate registry. Empty "
+        f"{data_dir}, and start this node with --join and a fresh invite from 'waypost cluster "
+        f"invite {name}'. To create a separate registry instead, empty the directory and pass "
+        f"--cluster {name}=HOST:PORT.",
+        field="cluster",
+    )
+
+
+class ClaimGuard:
+    """Decides whether a node that created its own registry gives way to an existing cluster.
+
+    Only a registry that was created implicitly and has never had another node gives way. If the
+    sender does not prove that it has this node's secret, the registry must also be empty, or be
+    both open and young.
+    """
+
+    def __init__(
+        self, identity: DirectoryIdentity, disk: Disk, data_dir: str, *, is_new: bool
+    ) -> None:
+        """Create the guard. ``is_new`` is True if this process created the data directory."""
+        self._identity, self._disk, self._data_dir = identity, disk, data_dir
+        self._is_new = is_new
+        self._ignored: tuple[int, str] | None = None
+        """The time and the sender of the latest claim that was not accepted."""
+
+    async def listen(self, port: NativePort) -> None:
+        """Reject all requests for ``LISTEN_S``, and raise ``Invalid`` if a claim arrives."""
+        senders: asyncio.Queue[str] = asyncio.Queue(1)
+
+        def respond(transport: asyncio.BaseTransport, kind: int, body: bytes) -> bytes:
+            if kind == CLAIM and self._is_meant(body) and senders.empty():
+                senders.put_nowait(_sender(transport))
+            raise Unavailable("The node is starting. Try again in a moment.")
+
+        port.enter(lambda: StartupConnection(respond))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LISTEN_S):
+                raise self._accept(await senders.get())
+
+    def watch(
+        self, node: Node, on_fatal: Callable[[BaseException], None]
+    ) -> Callable[[asyncio.BaseTransport, bytes], None]:
+        """Return the handler for the claims that a running node receives."""
+
+        def handle(transport: asyncio.BaseTransport, body: bytes) -> None:
+            if self._identity.claimed_by or not self._is_meant(body) or _has_had_peers(node):
+                return
+            proof = peer_credentials(transport).fingerprint
+            if (proof and proof == node.fingerprint) or self._is_expendable(node):
+                error = self._accept(_sender(transport))
+                node.ended(error)
+                on_fatal(error)
+            else:
+                self._ignored = node.clock(), _sender(transport)
+
+        node.on_status.append(lambda: self._warnings(node.clock()))
+        return handle
+
+    def _is_meant(self, body: bytes) -> bool:
+        claim = peer_frames.decode_claim(body)
+        return claim.name == self._identity.node and claim.cluster != self._identity.cluster
+
+    def _is_expendable(self, node: Node) -> bool:
+        catalog = node.catalog
+        is_young = self._is_new and node.clock() - node.startup.started_ns < YOUNG_NS
+        is_used = catalog.identities.by_name or len(catalog.services) or len(catalog.keys)
+        return not is_used or (is_young and catalog.mode == "open")
+
+    def _accept(self, sender: str) -> Invalid:
+        self._identity = msgspec.structs.replace(self._identity, claimed_by=sender)
+        # If the disk fails, the node still stops. It then gets another claim after a restart.
+        with contextlib.suppress(OSError):
+            stored = read_identity(self._disk, self._data_dir) or self._identity
+            write_identity(self._disk, msgspec.structs.replace(stored, claimed_by=sender))
+        return claimed_error(self._identity, self._data_dir)
+
+    def _warnings(self, now_ns: int) -> list[str]:
+        if self._ignored is None or now_ns - self._ignored[0] > REPORT_NS:
+            return []
+        message = (
+            f"A node at {self._ignored[1]} claims that this node is a member of another cluster. "
+            "If this machine replaces a lost member, empty its data directory and start it with "
+            "--join and a fresh invite. Otherwise, remove that member from the other cluster."
+        )
+        return [message]
+
+
+def is_implicit(identity: DirectoryIdentity) -> bool:
+    """Return True if the node created its registry without ``--cluster`` or a restore."""
+    epoch = identity.epoch
+    if epoch is None or not identity.initial_version:
+        return False
+    return not any(peer.address for peer in epoch.members.values())
+
+
+def _has_had_peers(node: Node) -> bool:
+    return node.engine.status.epoch > 1 or (node.peers is not None and bool(node.peers.builds()))
+
+
+def _sender(transport: asyncio.BaseTransport) -> str:
+    return str((transport.get_extra_info("peername") or ["an unknown address"])[0])
