@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from tests.server.api.mounted import Mounted, mounted
+from tests.server.api.nacos.peer import UNARY, framed, payload
 from tests.server.api.nacos.peer import Peer as NacosPeer
 from tests.system.contract.clusters import until
 from tests.system.security.secured import allow, bearer, connected
@@ -19,6 +20,7 @@ from waypost._protocol.commands import PutKey
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.host_port import split_host_port
 from waypost._server.api.http_server import connection
+from waypost._server.api.xds import server as xds
 from waypost._server.app import Server
 from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits
@@ -207,3 +209,31 @@ async def test_locked_keys_are_limited_per_minute(
     await server.request(
         f"/v1/kv/{'b' * 1_000}", 429, method="PUT", headers=headers, params=acquire
     )
+
+
+async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unread, "STALLED_BYTES_MAX", 1)
+    monkeypatch.setattr(unread, "STALLED_NS", 0)
+    async with mounted() as server, contextlib.AsyncExitStack() as stack:
+        peers = [await NacosPeer.connect(server.server.addresses["nacos"]) for _ in range(2)]
+        await peers[0].request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
+        for peer in peers:
+            stack.callback(peer.transport.abort)
+            peer.transport.pause_reading()
+            query = framed(payload("ConfigQueryRequest", {"dataId": "big"}))
+            peer.send(peer.open(UNARY), query, ends=True)
+
+        await until(lambda: len(server.server.node.connection_tracker.present) == 1)
+
+
+async def test_large_xds_response_waits_for_room() -> None:
+    async with mounted() as server:
+        client_info = server.server.node.connection_tracker.enter("xds", "127.0.0.1")
+        second = xds._room_for(unread.UNREAD_BYTES_MAX, client_info)
+        async with xds._room_for(unread.UNREAD_BYTES_MAX, client_info):
+            entering = asyncio.ensure_future(second.__aenter__())
+            await asyncio.sleep(0)
+            assert not entering.done()
+
+        await entering
+        await second.__aexit__(None, None, None)

@@ -499,8 +499,9 @@ class HttpConnection(asyncio.Protocol):
         """Resume handling requests now that the write buffer has drained."""
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
+        if self._drained is not None:
+            self._common["client_info"].note_unread(0)
         self._drained, self._unread = None, b""
-        self._common["client_info"].note_unread(0)
         self._process_pending()
         if len(self._exchanges) < 2:
             self.resume_reading()

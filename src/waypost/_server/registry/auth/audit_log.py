@@ -216,7 +216,7 @@ class _LineFiles:
             with path.open("rb") as file:
                 while chunk := file.read(_CHUNK_BYTES) + file.readline():
                     lines = (line for line in chunk.splitlines(True) if _time(line) >= since)
-                    if found := b"".join(filter(_parse, lines)):
+                    if found := b"".join(line for line in lines if _parse(line) is not None):
                         yield found
 
     def _files(self) -> list[Path]:
