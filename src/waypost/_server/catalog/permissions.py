@@ -258,8 +258,9 @@ def _may_mirror(identity: Identity, command: Command) -> bool:
 
 
 def _mirrored(command: Command | Operation) -> list[ServiceName]:
-    checks = (command.check,) if isinstance(command, PutCheck) else ()
-    checks = command.checks if isinstance(command, RegisterChecked) else checks
+    if not isinstance(command, PutCheck | RegisterChecked):
+        return []
+    checks = (command.check,) if isinstance(command, PutCheck) else command.checks
     return [alias_target(check)[0] for check in checks if check.kind == "alias"]
 
 

@@ -188,7 +188,7 @@ async def test_a_wrong_path_or_parameter_is_named(world: World, path: str, field
     assert json.loads(body)["field"] == field
 
 
-@pytest.mark.parametrize("incarnation", ["-1", "x", "1.0", str(1 << 53)])
+@pytest.mark.parametrize("incarnation", ["-1", "x", "1.0", str(1 << 55)])
 async def test_a_wrong_incarnation_is_named(world: World, incarnation: str) -> None:
     assert (await world.delete(f"{WEB_1}?incarnation={incarnation}", 400))["field"] == "incarnation"
 

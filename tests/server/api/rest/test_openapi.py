@@ -86,7 +86,7 @@ async def test_answers_are_as_described(world: World) -> None:
         ("health", "fine"),
         ("why", "x" * 513),
         ("incarnation", -1),
-        ("incarnation", 1 << 53),
+        ("incarnation", 1 << 55),
         ("unknown", 1),
     ],
 )

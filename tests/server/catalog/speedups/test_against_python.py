@@ -24,7 +24,6 @@ from waypost._limits import (
     INSTANCES_PER_SERVICE_MAX,
     META_PAIRS_MAX,
     META_VALUE_CHARS_MAX,
-    NUMBER_MAX,
     SERVICE_CHARS_MAX,
     TAGS_CHARS_MAX,
     TAGS_MAX,
@@ -49,6 +48,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.identities import Grants, Quota
 from waypost._server.catalog import speedups
 from waypost._server.catalog.apply import apply_entry, run_encoded
+from waypost._server.catalog.instances import CLAIM_MAX
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.operations.incarnations import with_new_incarnation
@@ -215,7 +215,7 @@ def test_its_limits_are_those_of_the_python_code(beyond: int) -> None:
         {"tags": ("",) * (TAGS_MAX + beyond)},
         {"tags": ("x", text(TAGS_CHARS_MAX - 1))},
         {"ports": {text(TEXT_CHARS_MAX): 1}},
-        {"incarnation": NUMBER_MAX + beyond},
+        {"incarnation": CLAIM_MAX + beyond},
         {"host": text(HOST_CHARS_MAX)},
         *({name: text(TEXT_CHARS_MAX)} for name in ("zone", "version", "node")),
         *({name: "x"[beyond:]} for name in ("service", "id", "host")),

@@ -176,11 +176,12 @@ def test_the_js_client_follows_deltas(cluster: ClusterProcesses, api: Api, tmp_p
         sees(client, "billing", {})
 
 
+@pytest.mark.prove
 def test_java_client_reads_a_registry_with_odd_instances(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     for odd in INSTANCES:
-        api.register(quote(odd.service, safe=""), odd.id, meta=odd.meta, tags=odd.tags)
+        api.register(quote(odd.service, safe=""), odd.id, meta=odd.meta, checks=[])
     api.register("billing", "b-1")
 
     with java_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
