@@ -61,6 +61,10 @@ def oversized(kind: inspect.Type) -> Iterator[Any]:
         case inspect.ListType() | inspect.VarTupleType():
             yield (sample(kind.item_type),) * 2_000
             yield from ((item,) for item in oversized(kind.item_type))
+        case inspect.TupleType():
+            items = tuple(map(sample, kind.item_types))
+            for at, item_type in enumerate(kind.item_types):
+                yield from ((*items[:at], item, *items[at + 1 :]) for item in oversized(item_type))
         case inspect.DictType():
             yield dict.fromkeys(map(str, range(2_000)), sample(kind.value_type))
             yield {LONG: sample(kind.value_type)}
