@@ -100,7 +100,6 @@ class Node:
         self.sessions = self._liveness.sessions
         self.expired_instances = ExpiredInstances(lambda: self.catalog)
         self.eviction_pause = self._liveness.pause
-        self.problems.add(self.eviction_pause.problems)
         self.files = Files()
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
@@ -115,6 +114,16 @@ class Node:
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
         self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
+        self._add_problem_sources()
+        self.commands_applied = 0
+        self.is_expirer = False
+        """True if this node was elected to expire sessions when the log is stored in etcd.
+
+        With etcd, the Waypost nodes have no consensus leader, so they elect one node for this task.
+        """
+
+    def _add_problem_sources(self) -> None:
+        self.problems.add(self.eviction_pause.problems)
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add(self.ticker.problems)
         self.problems.add(self.connection_tracker.problems, is_private=True)
@@ -129,12 +138,6 @@ class Node:
             self.problems.add(self.audit_trail.problems)
         self.claimed_revision = (0, 0)
         """A revision beyond this node's that a client has seen, and when the client said so."""
-        self.commands_applied = 0
-        self.is_expirer = False
-        """True if this node was elected to expire sessions when the log is stored in etcd.
-
-        With etcd, the Waypost nodes have no consensus leader, so they elect one node for this task.
-        """
 
     # Start and stop
 
