@@ -4,6 +4,7 @@ from tests.server.api.mounted import Mounted
 from tests.server.api.rest.world import until
 
 from waypost._server.api.xds.endpoints import HEALTHY, endpoints_of
+from waypost._server.registry.chunking import at_once
 
 JSON = {"accept": "application/json"}
 SHORT_LEASE = '{"preserved.heart.beat.timeout": "1000", "preserved.ip.delete.timeout": "2000"}'
@@ -36,7 +37,7 @@ async def test_every_api_returns_instances_whose_eviction_is_paused(server: Moun
     assert [each["status"] for each in application["instance"]] == ["UP"] * 3
     listed = await server.request("/nacos/v1/ns/instance/list?serviceName=orders&healthyOnly=true")
     assert len(listed.json()["hosts"]) == 3
-    endpoints = endpoints_of(list(node.catalog.records("orders")))
+    endpoints = at_once(endpoints_of(node.catalog.records("orders")))
     assert [each.health for each in endpoints] == [HEALTHY] * 3
     assert "waypost_eviction_paused 3" in (await server.request("/metrics")).text
 
