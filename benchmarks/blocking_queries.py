@@ -37,6 +37,7 @@ class Result(NamedTuple):
     """The number of queries that had not received the last change when the run ended."""
     elections: int
     lost_leases: int
+    slowest_renewal_ms: float
     longest_stall_ms: float
     """The CPU time of the longest event loop iteration on any node."""
     longest_stall_with_disconnects_ms: float
@@ -83,10 +84,15 @@ async def _change(client: httpx2.AsyncClient, number: int) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _providers(native: str, client: httpx2.AsyncClient) -> AsyncIterator[None]:
+async def _providers(native: str, client: httpx2.AsyncClient) -> AsyncIterator[list[float]]:
+    """Run the providers, and yield a list that collects the duration of each HTTP renewal."""
+    renewals_s: list[float] = []
+
     async def renew(number: int) -> None:
         while True:
+            began = time.monotonic()
             await client.post(f"/api/v1/services/live/instances/i{number}/renew")
+            renewals_s.append(time.monotonic() - began)
             await asyncio.sleep(TTL_S / 3)
 
     async with contextlib.AsyncExitStack() as stack:
@@ -95,7 +101,7 @@ async def _providers(native: str, client: httpx2.AsyncClient) -> AsyncIterator[N
             await registry.register("live", id=f"n{number}", host="127.0.0.1", port=100 + number)
             await _put(client, "live", number, ttl=TTL_S)
             stack.callback(asyncio.create_task(renew(number)).cancel)
-        yield
+        yield renewals_s
 
 
 async def _longest_stall_ms(client: httpx2.AsyncClient, cluster: OurCluster) -> float:
@@ -113,7 +119,7 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
     leader, loop = cluster.leader(), asyncio.get_running_loop()
     host, _, port = cluster.http(leader).rpartition(":")
     client = httpx2.AsyncClient(base_url=f"http://{host}:{port}", timeout=60)
-    async with client, _providers(cluster.native(leader), client):
+    async with client, _providers(cluster.native(leader), client) as renewals_s:
         revision = max([await _change(client, number) for number in range(INSTANCES)])
         first_round, queries = await _round(client), [_Query(number) for number in range(count)]
         for query in queries:
@@ -141,6 +147,7 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
             outdated,
             await _round(client) - first_round,
             sum(change["kind"] != "up" for change in history),
+            1000 * max(renewals_s),
             stall_ms,
             await _longest_stall_ms(client, cluster),
         )

@@ -47,8 +47,11 @@ _BIND_ATTEMPTS: Final = 50
 
 The ``suits`` callback accepts most ports, so the limit only guards against an endless loop.
 """
-_ACCEPTED_AT_ONCE: Final = 32
-"""The number of extra connections that a busy node accepts per iteration, in about one slice."""
+_ACCEPTED_AT_ONCE: Final = 128
+"""The number of extra connections that a busy node accepts per iteration.
+
+This takes about 10 ms, and empties a full backlog in 32 iterations.
+"""
 _STEP_S: Final = 0.005
 """The interval at which shutdown checks whether all connections have closed.
 
