@@ -293,9 +293,7 @@ COMMANDS: dict[type, list[ClientCommand]] = {
         *(Register(Instance(name, ID, HOST, 1, node=NODE, incarnation=1)) for name in NAMES),
         *(Register(Instance("odd", f"i{n}", HOST, 1, incarnation=n)) for n in (HIGHEST, 2**52)),
     ],
-    RegisterChecked: [
-        RegisterChecked(Register(Instance("odd", "checked", HOST, 1, node=NODE)), CHECKS)
-    ],
+    RegisterChecked: [RegisterChecked(Register(Instance("odd", "checked", HOST, 1)), CHECKS)],
     Deregister: [Deregister("odd", ID, NUMBER_MAX), Deregister("odd", ID)],
     SetHealth: [SetHealth("odd", ID, "draining", TEXT)],
     PutCheck: [PutCheck("odd", ID, "", Check("serfHealth", kind="manual"), "critical", TEXT)],

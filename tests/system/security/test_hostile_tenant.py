@@ -317,6 +317,9 @@ async def test_hostile_tenant_does_not_harm_another(
 
     assert denied == hostile.DENIED
     assert await victim.responses() == responses
+    # Only operators see the definitions of other services' checks.
+    checks = msgspec.convert(await admin.get("/v1/health/state/any"), list[GoCheck])
+    assert [check.status for check in checks if check.service_name == "orders"] == ["passing"]
     for path in ("/metrics", "/api/v1/overview", "/api/v1/graph", "/api/v1/history?limit=1000"):
         await admin.send("GET", path)
     backup = (await server.request("/api/v1/snapshot", headers=admin.headers)).content
