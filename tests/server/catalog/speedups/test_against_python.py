@@ -175,6 +175,7 @@ def test_it_keeps_no_reference_that_it_should_give_back() -> None:
             speedups.extension.validate(encode_part(twice), "s-1", table.by_name)
             speedups.extension.apply_part(catalog, encode_part(twice + leaving), run_encoded)
         table.changes.clear()
+        catalog.applied.withdrawn.clear()
         gc.collect()
         return sys.getallocatedblocks(), list(map(sys.getrefcount, shared))
 
