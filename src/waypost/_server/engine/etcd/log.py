@@ -258,7 +258,7 @@ class EtcdLog:
             keys = self.keys
             request = rpc.watch_request(keys.head, keys.log_end, start, puts_only=True)
             try:
-                if is_broken:
+                if failures:
                     # A restore always breaks the watch. No append is acknowledged until the watch
                     # has delivered its entry, so none is acknowledged on a restored log.
                     await self._require_same_log()
