@@ -133,7 +133,8 @@ class Finding(msgspec.Struct, frozen=True):
     "--cluster",
     "members",
     metavar="A=H:P,B=H:P | H:P",
-    help="Check these cluster members and any other members that they report.",
+    help="Check these cluster members and any other members that they report. A connection "
+    "string is accepted too.",
 )
 @click.option("--port", default=8300, show_default=True, help="The native protocol port to check.")
 @click.option("--http-port", default=8500, show_default=True, help="The HTTP port to check.")
@@ -155,6 +156,8 @@ def doctor(
     if data_dir is not None:
         found += [*check_disk(data_dir), check_data(data_dir)]
     registry = _registry(data_dir)
+    if members is not None and {"@", "#"} & set(members):
+        registry, members = parse_connection_string(members), None
     if members is None and registry is not None:
         members = ",".join(map(str, registry.addresses))
     if members is not None:
