@@ -633,6 +633,7 @@ class PeerLink(asyncio.Protocol):
             self._welcomed.set_exception(
                 exc or ConnectionResetError("The peer closed the connection.")
             )
+            self._welcomed.exception()  # An attempt that has failed earlier never awaits this.
         self._lost.set()
 
 
