@@ -12,6 +12,7 @@ import re
 import resource
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import NamedTuple, cast
 
 import httpx2
@@ -121,9 +122,10 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
     client = httpx2.AsyncClient(base_url=f"http://{host}:{port}", timeout=60)
     async with client, _providers(cluster.native(leader), client) as renewals_s:
         revision = max([await _change(client, number) for number in range(INSTANCES)])
-        first_round, queries = await _round(client), [_Query(number) for number in range(count)]
-        for query in queries:
-            await loop.create_connection(lambda query=query: query, host, int(port))
+        first_round, queries = await _round(client), list[_Query]()
+        for number in range(count):
+            _, query = await loop.create_connection(partial(_Query, number), host, int(port))
+            queries.append(query)
         began, changes, stall_ms = time.monotonic(), 0, 0.0
         while time.monotonic() - began < seconds:
             revision = await _change(client, INSTANCES + changes)

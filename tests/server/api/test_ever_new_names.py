@@ -20,6 +20,7 @@ from waypost._server.api.nacos import catalog_view as nacos_view
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers
+from waypost._server.registry.reads import shared
 from waypost.errors import Unauthenticated
 from waypost.testing._controller import FakeClock
 
@@ -89,6 +90,7 @@ async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatc
         (directory, "DELETED_MAX", 2),
         (observers, "_SPARE_NAMES", 0),
         (replies, "CACHE_S", 0),
+        (shared, "RETAINED_S", 0),
         (nacos_view, "SWEEP_MS", 0),
     ]:
         monkeypatch.setattr(module, name, value)

@@ -62,8 +62,13 @@ async def test_waiters_resume_a_few_at_a_time(is_canceled: bool) -> None:
 
 async def test_urgent_work_does_not_wait_for_other_queues() -> None:
     slices, done = scheduler(), list[int]()
+
+    def step() -> None:
+        work(TIME_SLICE_S)
+        done.append(0)
+
     for priority in (Priority.INPUT, Priority.BULK) * 20:
-        slices.defer(lambda: (work(TIME_SLICE_S), done.append(0)), priority)
+        slices.defer(step, priority)
 
     await Wakeup(slices, Priority.URGENT).wake()
 

@@ -77,6 +77,7 @@ class NativeConnection(asyncio.Protocol):
     __slots__ = (
         "_handler",
         "_held_back",
+        "_is_building",
         "_is_leaving",
         "_is_open",
         "_is_pipelining",
@@ -110,6 +111,7 @@ class NativeConnection(asyncio.Protocol):
         """The frames that are waiting for reading to resume or for a time slice, in order."""
         self._writes_in_flight = 0
         self._is_open = False
+        self._is_building = False
         self._is_leaving = False
         self._is_reading = True
         self._is_resuming = False
@@ -304,7 +306,7 @@ class NativeConnection(asyncio.Protocol):
 
     @property
     def _needs_backpressure(self) -> bool:
-        return self.is_slow or self._writes_in_flight > WRITES_UNDER_WAY_MAX
+        return self.is_slow or self._is_building or self._writes_in_flight > WRITES_UNDER_WAY_MAX
 
     def _update_reading(self) -> None:
         if self._needs_backpressure:
@@ -331,6 +333,20 @@ class NativeConnection(asyncio.Protocol):
             self._is_reading = True
             self.transport.resume_reading()
         self._take(frames)
+
+    def wait_for(self, task: "asyncio.Task[None]") -> None:
+        """Handle no further frames until a task has sent its large response.
+
+        Otherwise a client that does not read could have hundreds of such responses buffered.
+        """
+
+        def resume(_: object) -> None:
+            self._is_building = False
+            self._update_reading()
+
+        self._is_building = True
+        self._update_reading()
+        task.add_done_callback(resume)
 
     def write_began(self) -> None:
         """Increment the number of in-flight writes, and pause reading if there are too many."""

@@ -702,7 +702,11 @@ class RequestHandler:
             # This lookup raises Denied if the client lacks access, before a task is started.
             reads.catalog.service(service)
             size = len(wire.encode(request)) + _TAG_BYTES * len(request.query.tags)
-            self._respond_later(frame_id, wire.RESOLVED, lambda: self._resolve_later(request), size)
+            task = self._respond_later(
+                frame_id, wire.RESOLVED, lambda: self._resolve_later(request), size
+            )
+            if is_fresh:
+                self._connection.wait_for(task)
 
     async def _resolve_later(self, request: wire.Resolve) -> object:
         *head, rows = await self._across.resolve(request)
@@ -767,7 +771,7 @@ class RequestHandler:
         kind: int,
         work: Callable[[], Coroutine[Any, Any, object]],
         size: int = STRING_CHARS_MAX,
-    ) -> None:
+    ) -> "asyncio.Task[None]":
         """Respond from a task. ``size`` is the memory that the request holds until then."""
         if len(self._tasks) >= TASKS_MAX:
             raise Overloaded(
@@ -780,8 +784,8 @@ class RequestHandler:
         async def run() -> None:
             PRINCIPAL.set(self._principal)
             PROTOCOL.set(NATIVE)
-            await pause(Priority.INPUT)
             try:
+                await pause(Priority.INPUT)
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)
@@ -795,6 +799,7 @@ class RequestHandler:
         task = asyncio.get_running_loop().create_task(run())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
 
 _Request = TypeVar("_Request", bound=msgspec.Struct)

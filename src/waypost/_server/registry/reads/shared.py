@@ -79,7 +79,6 @@ class SharedResponses:
         subject thus neither hold thousands of partial responses nor delay other subjects.
         """
         needed, builds = version(), self._builds
-        value: _T | None
         while (value := self.find(key, *needed)) is None:
             if key in self._entries and self._entries[key].number > builds:
                 return cast("_T", self._entries[key].value)  # Its build began after this call.
@@ -87,7 +86,7 @@ class SharedResponses:
                 return await self._build(key, version, build, lane)
             self._waiting[key].append(wakeup := Wakeup(scheduler()))
             await wakeup
-        return value
+        return cast("_T", value)
 
     async def _build(
         self,
