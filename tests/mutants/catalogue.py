@@ -314,7 +314,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "leader",
         "if stalled > 2 * election and",
         "if stalled > 5 * election // 2:\n            return False\n        if False and",
-        ("simulate",),
+        ("tests/simulator/test_slow_disks.py", "simulate"),
     ),
     Mutant(
         "30",
