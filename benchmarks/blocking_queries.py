@@ -43,6 +43,7 @@ class Result(NamedTuple):
     """The CPU time of the longest event loop iteration on any node."""
     longest_stall_with_disconnects_ms: float
     """The longest recent iteration after all clients have disconnected at once."""
+    elections_after_disconnects: int
 
 
 class _Query(asyncio.Protocol):
@@ -139,6 +140,7 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
         ) and time.monotonic() < deadline:
             await asyncio.sleep(0.1)
         stall_ms = max(stall_ms, await _longest_stall_ms(client, cluster))
+        last_round = await _round(client)
         for query in queries:
             query.transport.close()
         await asyncio.sleep(1)
@@ -147,11 +149,12 @@ async def _measure(cluster: OurCluster, count: int, seconds: float) -> Result:
             changes,
             sum(query.responses for query in queries),
             outdated,
-            await _round(client) - first_round,
+            last_round - first_round,
             sum(change["kind"] != "up" for change in history),
             1000 * max(renewals_s),
             stall_ms,
             await _longest_stall_ms(client, cluster),
+            await _round(client) - last_round,
         )
 
 
