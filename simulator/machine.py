@@ -149,9 +149,9 @@ class Machine:
             settings=self._settings,
             snapshot_every=self._setting.snapshot_every,
         )
-        self.settle()
-        if self.process is not None:
-            self._oracle.resumes(self.nid, self.process.applied)
+        process = self.process
+        self.settle()  # This stops the process if the node was removed.
+        self._oracle.resumes(self.nid, process.applied)
         return True
 
     def stop(self) -> None:

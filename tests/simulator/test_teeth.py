@@ -72,12 +72,12 @@ def start_an_epoch_without_its_tail(patch: pytest.MonkeyPatch) -> None:
 
 
 def compare_with_nothing(patch: pytest.MonkeyPatch) -> None:
-    put = Draft._put
+    put = Draft.put
 
-    def wrong(self: Draft, command: PutKey) -> list[Pair] | Miss:
+    def wrong(self: Draft, command: PutKey) -> Pair | Miss:
         return put(self, structs.replace(command, cas=-1))
 
-    patch.setattr(Draft, "_put", wrong)
+    patch.setattr(Draft, "put", wrong)
 
 
 def publish_changes_in_reverse(patch: pytest.MonkeyPatch) -> None:
