@@ -327,9 +327,11 @@ def rotate_secret_and_replace_under_another_name(m: Machines) -> None:
     m.run("a", finish)
     m.service = m.call("a", "rotate", "orders").out.strip()
     m.kill("b")
+    m.started_with["b"] += ["--engine", "paxos"]
     m.start("b")  # Its --secret-file and --cluster are now outdated.
     m.require_intact("abe")
     assert "--cluster lists a, b, c" in m.log("b")
+    until(lambda: "Ignoring --engine" in m.log("b"))
 
 
 def main(scenario: str, directory: str) -> None:
