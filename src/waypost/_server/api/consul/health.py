@@ -30,9 +30,11 @@ async def service(call: Call) -> AsgiResponse:
     """List the instances of a service, each with its node and its checks."""
     name = _name(call)
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
-    chosen = (
-        (lambda each: test(each) and is_passing(each)) if call.query.is_set("passing") else test
-    )
+    is_strict = call.query.is_set("passing")
+
+    def chosen(entry: Datum) -> bool:
+        return test(entry) and (not is_strict or is_passing(entry))
+
     index, name, sites = await call.read_service(name)
     return await call.reply_entries(index, name, sites, CatalogView.health_entries, chosen)
 

@@ -400,7 +400,7 @@ async def _latest(
     instance is therefore reported as modified whenever any instance of that service changes.
     """
     # Records are stored encoded, because freeing many decoded records at once blocks the loop.
-    last = {
+    last: dict[tuple[ServiceName, InstanceId], tuple[ChangeKind, Row]] = {
         key_of(change.record): (change.kind, pack_row(change.record))
         async for change in cooperatively(changes)
     }
@@ -410,11 +410,9 @@ async def _latest(
     async for service in cooperatively(dict.fromkeys(service for service, _ in last)):
         shown = everything.get(service)
         if shown is not None:
-            encoded += [
-                (service, instance_id, "MODIFIED", None)
-                async for instance_id, record in cooperatively(shown.records.items())
-                if record.suspect and (service, instance_id) not in last
-            ]
+            async for instance_id, record in cooperatively(shown.records.items()):
+                if record.suspect and (service, instance_id) not in last:
+                    encoded.append((service, instance_id, "MODIFIED", None))
     return encoded
 
 

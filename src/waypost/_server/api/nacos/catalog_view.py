@@ -276,7 +276,7 @@ class HostList:
         # If no instance is healthy, report suspect instances as healthy. The other APIs use the
         # same fallback.
         if not any(host.healthy for host in hosts):
-            hosts = []
+            hosts = list[_EncodedHost]()
             for batch in batches(by_row):
                 trusted = (msgspec.structs.replace(unpack(row), suspect=False) for row in batch)
                 hosts += filter(None, map(self._encode, trusted))
