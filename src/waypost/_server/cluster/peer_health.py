@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from waypost._consensus.core.epoch import Peer
-from waypost._protocol.problems import NodeProblem
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.versions import V3
 from waypost._server.cluster.membership import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
@@ -149,7 +149,7 @@ class PeerHealth:
                     f"Node {who} is reachable, but has been missing log entry {index} for "
                     f"{waited_ns // 1_000_000_000} s. Check its log, disk and network."
                 )
-                severity = "critical" if nid == self._me else "error"
+                severity: Severity = "critical" if nid == self._me else "error"
                 yield NodeProblem("MemberBehind", severity, message, who)
 
     def _link_problem(self, src: int, dst: int, members: dict[int, Peer]) -> NodeProblem:

@@ -22,6 +22,7 @@ from waypost._client.host_names import connect_to_any, server_names
 from waypost._consensus.storage.disk import Disk
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.host_port import split_host_port
+from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.bootstrap import StartupConnection
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
@@ -132,7 +133,12 @@ class ClaimGuard:
             else:
                 self._ignored = node.clock(), _sender(transport)
 
-        node.on_status.append(lambda: self._warnings(node.clock()))
+        node.problems.add(
+            lambda: [
+                NodeProblem("MemberDown", "warning", text, "second registry")
+                for text in self._warnings(node.clock())
+            ]
+        )
         return handle
 
     def _is_meant(self, body: bytes) -> bool:

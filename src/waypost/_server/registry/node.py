@@ -87,8 +87,6 @@ class Node:
         self.clients = Clients(clock())
         self.on_new_access: list[Callable[[], None]] = []
         """Callbacks that run after an identity or the security mode changes."""
-        self.on_status: list[Callable[[], list[str]]] = []
-        """Callbacks that return operator warnings for the status report."""
         self.on_tick: list[Callable[[], None]] = []
         """Callbacks that run as part of the node's periodic work."""
         self.problems = Problems(clock())
@@ -127,13 +125,6 @@ class Node:
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add(self.ticker.problems)
         self.problems.add(self.connection_tracker.problems, is_private=True)
-        self.problems.add(
-            lambda: [
-                NodeProblem("ComponentDown", "warning", text)
-                for source in self.on_status
-                for text in source()
-            ]
-        )
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
         self.claimed_revision = (0, 0)
