@@ -223,13 +223,12 @@ def reject_snapshots(lab: Lab) -> Iterator[NodeProcess]:
 def replace_audit_directory(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.secured()
     audit = node.directory / "audit"
-    until(audit.exists)
-    shutil.rmtree(audit)
+    shutil.rmtree(audit, ignore_errors=True)
     audit.touch()
-    lab.write(node, 1)
+    lab.run(node, "allow", "orders")
     yield node
     audit.unlink()
-    lab.write(node, 1)
+    lab.run(node, "revoke", "orders")
 
 
 @causes("EtcdFailing", "critical")
