@@ -9,12 +9,12 @@ from typing import Final
 from simulator.plan import MS
 from simulator.violation import Violation
 from waypost._consensus.core.contract import Ns
-from waypost._limits import TTL_MS_MIN
 from waypost._protocol.commands import Attach, Command, Outcome, Register
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.sessions.eviction_pause import TOGETHER_MIN
 from waypost.errors import WaypostError
 from waypost.model import Instance
+from waypost.model._limits import TTL_MS_MIN
 
 SILENT: Final = "silent-"
 """The prefix of the providers' session ids and service names."""

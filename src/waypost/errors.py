@@ -31,9 +31,7 @@ caught by ``assert`` statements, which stay enabled in production.
 """
 
 from collections.abc import Iterable
-from typing import ClassVar
-
-from waypost._limits import MESSAGE_CHARS_MAX, TEXT_CHARS_MAX
+from typing import ClassVar, Final
 
 __all__ = [
     "CorruptData",
@@ -60,6 +58,11 @@ __all__ = [
     "UnknownSession",
     "WaypostError",
 ]
+
+MESSAGE_CHARS_MAX: Final = 2_048
+"""The maximum length of an error message. Only a message that quotes long input is shortened."""
+_FIELD_CHARS_MAX: Final = 253
+"""The maximum length of an error's field name, which can be a metadata key from a client."""
 
 
 class WaypostError(Exception):
@@ -90,7 +93,7 @@ class Invalid(WaypostError):
 
     def __init__(self, message: str, *, field: str = "") -> None:
         super().__init__(message)
-        self.field = shortened(field, TEXT_CHARS_MAX)
+        self.field = shortened(field, _FIELD_CHARS_MAX)
 
 
 class Rejected(WaypostError):

@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._client.write_sender import WriteBatch, WriteWindow
-from waypost._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 from waypost._protocol.commands import Command, Detach, LogBatch, Origin, Refused
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 
 def writes() -> WriteWindow[int]:

@@ -773,8 +773,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "W2",
         "a-slow-watch-skips-changes",
         "waypost._server.registry.reads.watches",
-        "if watcher.is_lagging or reader.is_slow:\n                watcher.is_lagging = True",
-        "if watcher.is_lagging or reader.is_slow:\n                pass",
+        "if watcher.is_lagging or watcher.reader.is_slow:\n            watcher.is_lagging = True",
+        "if watcher.is_lagging or watcher.reader.is_slow:\n            pass",
         ("simulate",),
     ),
     Mutant(

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from tests.server.api.mounted import mounted
 from tests.server.api.native.world import opened
 
-from waypost._limits import MESSAGE_CHARS_MAX, REQUEST_BYTES_MAX, TAGS_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     Attach,
@@ -26,6 +25,7 @@ from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost.errors import Invalid
 from waypost.model import Instance, Query
+from waypost.model._limits import MESSAGE_CHARS_MAX, REQUEST_BYTES_MAX, TAGS_MAX
 
 LONG = "x" * (REQUEST_BYTES_MAX + 1)
 REQUESTS = (wire.Watch, wire.Verify, wire.Inspect, wire.ClusterRequest, wire.AccessRequest, Query)

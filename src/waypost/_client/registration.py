@@ -26,11 +26,11 @@ from waypost._client.check import Check, checks_for
 from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, RegistrationState
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
-from waypost._limits import ID_CHARS_MAX
 from waypost._protocol import wire
 from waypost._protocol.agents.descriptions import chunks_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
+from waypost.model._limits import ID_CHARS_MAX
 
 log = logging.getLogger("waypost.client")
 

@@ -17,7 +17,6 @@ import msgspec
 from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
-from waypost._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Outcome
 from waypost._protocol.wire import WRITES_PER_CLIENT
@@ -30,6 +29,7 @@ from waypost.errors import (
     WaypostError,
 )
 from waypost.model import Revision
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 _HEAD_BYTES: Final = 16
 """The number of bytes reserved for the frame header and array header in a batch."""

@@ -10,10 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost import _limits
-from waypost._limits import ITEMS_MAX, NUMBER_MAX, STRING_CHARS_MAX
 from waypost.errors import Invalid
-from waypost.model import Instance, Query, validate_instance, validate_query
+from waypost.model import Instance, Query, _limits, validate_instance, validate_query
+from waypost.model._limits import ITEMS_MAX, NUMBER_MAX, STRING_CHARS_MAX
 
 _LENGTHS: Final = {
     "external": _limits.NOTES_CHARS_MAX,

@@ -21,7 +21,18 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._limits import (
+from waypost._protocol.host_port import parse_host_port
+from waypost.errors import Invalid
+from waypost.model import (
+    Health,
+    InstanceId,
+    InstanceKey,
+    Revision,
+    ServiceName,
+    validate_instance_id,
+    validate_service,
+)
+from waypost.model._limits import (
     ARGS_MAX,
     BODY_CHARS_MAX,
     CHECK_TTL_MS_MAX,
@@ -38,17 +49,6 @@ from waypost._limits import (
     NODE_CHARS_MAX,
     OUTPUT_BYTES_MAX,
     TARGET_CHARS_MAX,
-)
-from waypost._protocol.host_port import parse_host_port
-from waypost.errors import Invalid
-from waypost.model import (
-    Health,
-    InstanceId,
-    InstanceKey,
-    Revision,
-    ServiceName,
-    validate_instance_id,
-    validate_service,
 )
 
 OpenKind = Literal["ttl", "http", "tcp", "grpc", "manual", "alias"]

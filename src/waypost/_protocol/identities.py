@@ -14,10 +14,10 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
 from waypost.errors import Invalid, Unauthenticated
 from waypost.model import validate_service
+from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
 IDENTITIES_MAX: Final = 10_000
 """The maximum number of identities.

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.api.native.connection import NativeConnection
 from waypost.errors import ProtocolViolation
+from waypost.model._limits import REQUEST_BYTES_MAX
 
 
 class Cut:

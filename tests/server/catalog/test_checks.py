@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.catalog.feed import Feed, check_invariants, instance
 
-from waypost._limits import CHECKS_PER_OWNER_MAX
 from waypost._protocol.commands import (
     Command,
     Deregister,
@@ -30,6 +29,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost.model import HEALTHS
+from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 CHECK = Check("http", kind="http", target="http://10.0.0.1:8080/")
 

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from tests.server.catalog.feed import check_invariants, instance
 
 from waypost._consensus.storage.snapshots import CHUNK_BYTES_MAX
-from waypost._limits import MESSAGE_CHARS_MAX
 from waypost._protocol.commands import (
     ActFor,
     Command,
@@ -33,6 +32,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import EXPIRY_MS, Origins
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
+from waypost.model._limits import MESSAGE_CHARS_MAX
 
 CLIENTS = ("c-1", "c-2", "c-3")
 

@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 from tests.server.catalog.feed import Feed, check_invariants, instance
 
-from waypost._limits import CHECKS_PER_OWNER_MAX
 from waypost._protocol.commands import (
     Attach,
     Command,
@@ -20,6 +19,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost.model import Health, is_pickable
+from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 HTTP = Check("http", kind="http", target="http://10.0.0.1:8080/")
 TCP = Check("tcp", kind="tcp", target="10.0.0.1:8080")

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from waypost._limits import OPERATIONS_MAX
 from waypost._protocol.commands import (
     Attach,
     CheckKey,
@@ -47,6 +46,7 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.transactions import Transacted, decode_transacted
 from waypost.errors import UnknownLockSession
 from waypost.model import Instance
+from waypost.model._limits import OPERATIONS_MAX
 
 
 class World:

@@ -11,7 +11,6 @@ from urllib.parse import urlencode
 import msgspec
 from tests.server.api.odd_instances import CHECKS, INSTANCES, NAMES
 
-from waypost._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ClientCommand,
@@ -30,6 +29,7 @@ from waypost._protocol.identities import Grants
 from waypost._server.api.dns import names as dns
 from waypost._server.api.xds.resources import IN_ORDER
 from waypost.model import Instance, LoadReport, Query
+from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 
 GRANTS: dict[str, Any] = {"register": ("odd*",), "keys": ("odd/", "nacos/public/odd/")}
 NODE, ID, CHECK = "m1", "web", "beat"

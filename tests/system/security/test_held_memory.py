@@ -14,7 +14,6 @@ from tests.server.api.nacos.peer import Peer as NacosPeer
 from tests.system.contract.clusters import until
 from tests.system.security.secured import allow, bearer, connected
 
-from waypost._limits import HEADER_FIELDS_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import PutKey
 from waypost._protocol.frames import encode_frame
@@ -24,6 +23,7 @@ from waypost._server.api.xds import server as xds
 from waypost._server.app import Server
 from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits
+from waypost.model._limits import HEADER_FIELDS_MAX
 
 GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -11,7 +11,6 @@ from tests.server.api.native.peer import refusal
 from tests.system.contract.clusters import until
 from tests.system.security.secured import allow, bearer, connected
 
-from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._server.app import Server
@@ -20,6 +19,7 @@ from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, U
 from waypost._server.transport.tls_listener import HandshakeQueue
 from waypost.errors import Overloaded
 from waypost.model import Instance
+from waypost.model._limits import REQUEST_BYTES_MAX
 
 WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 

@@ -15,7 +15,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._limits import CHECKS_PER_OWNER_MAX
 from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
 from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName, cut_output
 from waypost._server.catalog.lock_sessions import end_without_checks
@@ -25,6 +24,7 @@ from waypost._server.catalog.tables.ownership import NODE
 from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance
 from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
+from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 CHECKS_MAX: Final = 200_000
 """The maximum number of health checks in a registry.

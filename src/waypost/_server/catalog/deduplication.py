@@ -29,11 +29,11 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from waypost._limits import MESSAGE_CHARS_MAX
 from waypost._protocol.commands import ActFor, LogBatch, Origin, Outcome, Part, Refused, commands_of
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
+from waypost.model._limits import MESSAGE_CHARS_MAX
 
 CLIENTS_MAX: Final = 65_536
 """The maximum number of clients whose recent writes are tracked.

@@ -12,7 +12,6 @@ instance is never visible without its checks.
 
 from msgspec.structs import replace
 
-from waypost._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 from waypost._protocol.commands import (
     Deregister,
     Outcome,
@@ -37,6 +36,7 @@ from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, unk
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
 from waypost.model import InstanceId, Record, SessionId
+from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
 INCARNATION_MAX = 2**53 - 1
 """The highest incarnation that a client may claim.

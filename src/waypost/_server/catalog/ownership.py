@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._limits import OUTPUT_BYTES_MAX
 from waypost._protocol.commands import (
     ActFor,
     Attach,
@@ -42,6 +41,7 @@ from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import NODE, OwnerTable, Share, Thing
 from waypost.model import Instance
+from waypost.model._limits import OUTPUT_BYTES_MAX
 
 KEY: Final = "\0key"
 SESSION: Final = "\0session"

@@ -14,7 +14,6 @@ from typing import Final
 
 import msgspec
 
-from waypost._limits import INSTANCES_PER_SERVICE_MAX, OPERATIONS_MAX
 from waypost._protocol.commands import (
     CheckKey,
     Deregister,
@@ -40,6 +39,7 @@ from waypost._server.catalog.nodes import drop_node, put_node
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
 from waypost.model import InstanceId, Record
+from waypost.model._limits import INSTANCES_PER_SERVICE_MAX, OPERATIONS_MAX
 
 IMPLIED_REVISION: Final = 1
 """The revision to report for a node that is in use but was never registered explicitly."""

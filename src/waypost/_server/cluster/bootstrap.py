@@ -30,7 +30,6 @@ from waypost._client.host_names import connect_to_any, server_names
 from waypost._client.node_tls import connect_to_node
 from waypost._client.rng import random
 from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
-from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
@@ -50,6 +49,7 @@ from waypost._server.transport.peer_frames import (
 )
 from waypost._server.transport.port import NativePort
 from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_cause
+from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.cluster")
 

@@ -154,6 +154,8 @@ class Membership:
                     await self._transfer(request.name)
                 case "switch":
                     await self._switch(request)
+                case "upgrade":
+                    pass  # The node that receives this request handles it and does not forward it.
         return self.state()
 
     # Changes

@@ -16,7 +16,6 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoi
 import httptools
 from msgspec import structs
 
-from waypost._limits import OUTPUT_BYTES_MAX
 from waypost._protocol.health_checks import (
     PROBE_HEADER,
     Check,
@@ -27,6 +26,7 @@ from waypost._protocol.health_checks import (
 from waypost._server.probes.agent_probe import judge
 from waypost._server.probes.probe_result import ProbeResult
 from waypost.errors import Invalid
+from waypost.model._limits import OUTPUT_BYTES_MAX
 
 HEAD_BYTES_MAX: Final = 16 * 1024
 """The maximum size of the status line and headers. Common HTTP servers use similar limits."""

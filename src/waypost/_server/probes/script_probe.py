@@ -22,9 +22,9 @@ import subprocess
 from threading import Thread
 from typing import IO, Final, cast
 
-from waypost._limits import OUTPUT_BYTES_MAX
 from waypost._protocol.health_checks import Check, CheckStatus
 from waypost._server.probes.probe_result import ProbeResult
+from waypost.model._limits import OUTPUT_BYTES_MAX
 
 CONCURRENCY_MAX: Final = 32
 """The maximum number of concurrent scripts. Each running script needs a process and a thread."""

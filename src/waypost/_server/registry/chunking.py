@@ -9,8 +9,10 @@ import heapq
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
-from waypost._server.catalog.rows import Row
+from waypost._protocol.queries import select
+from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.scheduler import Priority, Wakeup, scheduler
+from waypost.model import Query
 
 CHUNK_BYTES: Final = 65_536
 """The target size of a response chunk. It matches asyncio's default write buffer limit."""
@@ -92,6 +94,16 @@ async def sorted_cooperatively(
         runs[-1].append(item)
     runs[-1].sort(key=key)
     return heapq.merge(*runs, key=key)
+
+
+async def select_in_slices(rows: Iterable[Row], query: Query) -> list[Row]:
+    """Return the rows that ``select`` would choose, working in time slices."""
+    trusted, suspect = list[tuple[str, Row]](), list[tuple[str, Row]]()
+    async for batch in cooperatively(batches(rows)):
+        for record in select(map(unpack, batch), query):
+            is_fallback = record.suspect and query.health != "any"
+            (suspect if is_fallback else trusted).append((record.instance.id, pack(record)))
+    return [row async for _, row in cooperatively(await sorted_cooperatively(trusted or suspect))]
 
 
 async def json_array(items: Iterable[bytes], start: bytes = b"[", end: bytes = b"]") -> list[bytes]:

@@ -14,7 +14,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._limits import ID_CHARS_MAX, WEIGHT_MAX
 from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
@@ -26,6 +25,7 @@ from waypost.model import (
     validate_service,
     written_name,
 )
+from waypost.model._limits import ID_CHARS_MAX, WEIGHT_MAX
 
 UNREADABLE: Final = (Invalid, ValueError, RecursionError, msgspec.MsgspecError)
 """The exceptions that translating a malformed entry can raise."""

@@ -29,7 +29,6 @@ from typing import Any, Final, Protocol, cast
 import msgspec
 
 from waypost._client.host_names import connect_to_any, server_names
-from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
@@ -47,6 +46,7 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 from waypost.errors import Invalid, ProtocolViolation, WaypostError, with_cause
+from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.cluster")
 

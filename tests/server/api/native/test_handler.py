@@ -7,7 +7,6 @@ import pytest
 from tests.server.api.native.peer import Peer, number, refusal
 from tests.server.api.native.world import CLUSTER, World, opened, until
 
-from waypost._limits import CLIENT_CHARS_MAX, COMMANDS_PER_WRITE_MAX, DRAIN_MS_MAX, ID_CHARS_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     Deregister,
@@ -21,6 +20,12 @@ from waypost._protocol.commands import Register as Reg
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check
 from waypost.model import Instance, Query
+from waypost.model._limits import (
+    CLIENT_CHARS_MAX,
+    COMMANDS_PER_WRITE_MAX,
+    DRAIN_MS_MAX,
+    ID_CHARS_MAX,
+)
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 

@@ -5,12 +5,12 @@ import contextlib
 from tests.server.api.native.peer import refusal
 from tests.server.api.native.world import World, until
 
-from waypost._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Instance, resolvable
+from waypost.model._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 

@@ -17,20 +17,6 @@ from msgspec.structs import replace
 from tests.server.catalog.feed import Feed, check_invariants
 from tests.server.catalog.workload import batches
 
-from waypost._limits import (
-    COMMANDS_PER_WRITE_MAX,
-    HOST_CHARS_MAX,
-    ID_CHARS_MAX,
-    INSTANCES_PER_SERVICE_MAX,
-    META_PAIRS_MAX,
-    META_VALUE_CHARS_MAX,
-    SERVICE_CHARS_MAX,
-    TAGS_CHARS_MAX,
-    TAGS_MAX,
-    TEXT_CHARS_MAX,
-    WEIGHT_MAX,
-    WHY_CHARS_MAX,
-)
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ActFor,
@@ -53,6 +39,20 @@ from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost.model import HEALTHS, Instance, validate_instance, validate_why
+from waypost.model._limits import (
+    COMMANDS_PER_WRITE_MAX,
+    HOST_CHARS_MAX,
+    ID_CHARS_MAX,
+    INSTANCES_PER_SERVICE_MAX,
+    META_PAIRS_MAX,
+    META_VALUE_CHARS_MAX,
+    SERVICE_CHARS_MAX,
+    TAGS_CHARS_MAX,
+    TAGS_MAX,
+    TEXT_CHARS_MAX,
+    WEIGHT_MAX,
+    WHY_CHARS_MAX,
+)
 
 pytestmark = pytest.mark.skipif(not speedups.IS_INSTALLED, reason="it was not compiled")
 

@@ -14,14 +14,6 @@ from typing import Any, Final, TypeVar, cast, get_args, get_origin
 import msgspec
 from msgspec import structs
 
-from waypost._limits import (
-    CHECK_TTL_MS_MAX,
-    CHECK_TTL_MS_MIN,
-    DEREGISTER_AFTER_MS_MAX,
-    IN_A_ROW_MAX,
-    INTERVAL_MS_MAX,
-    INTERVAL_MS_MIN,
-)
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._protocol.health_checks import (
     FRAMING,
@@ -43,6 +35,14 @@ from waypost._server.api.consul.names import (
 )
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
+from waypost.model._limits import (
+    CHECK_TTL_MS_MAX,
+    CHECK_TTL_MS_MIN,
+    DEREGISTER_AFTER_MS_MAX,
+    IN_A_ROW_MAX,
+    INTERVAL_MS_MAX,
+    INTERVAL_MS_MIN,
+)
 
 _T = TypeVar("_T")
 UINT64_MAX: Final = 2**64 - 1

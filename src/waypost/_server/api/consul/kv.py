@@ -11,7 +11,6 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from waypost._limits import VALUE_BYTES_MAX
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._server.api.consul.call import Call, encode_array
@@ -22,6 +21,7 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost._server.registry.chunking import CHUNK_BYTES, cooperatively
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
+from waypost.model._limits import VALUE_BYTES_MAX
 
 _NUMBER: Final = re.compile(r"[0-9]{1,20}")
 _UINT64_MAX: Final = 2**64 - 1

@@ -17,7 +17,6 @@ from typing import Any, Final, Literal, assert_never
 
 import msgspec
 
-from waypost._limits import OPERATIONS_MAX, VALUE_BYTES_MAX
 from waypost._protocol.commands import (
     CheckKey,
     DropKey,
@@ -57,6 +56,7 @@ from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
 from waypost.errors import Invalid
+from waypost.model._limits import OPERATIONS_MAX, VALUE_BYTES_MAX
 
 _Verb = Literal["get", "set", "delete"]
 _VERBS: Final[dict[str, _Verb]] = {

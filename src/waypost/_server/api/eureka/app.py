@@ -22,7 +22,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from waypost._limits import BODY_BYTES_MAX
 from waypost._protocol.commands import Deregister, SetHealth
 from waypost._protocol.wire import Resolve
 from waypost._server.api.eureka.catalog_view import (
@@ -59,6 +58,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Health, InstanceId, ServiceName
+from waypost.model._limits import BODY_BYTES_MAX
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
 _LATEST: Final = Resolve("", consistency="linearizable")

@@ -23,7 +23,6 @@ from urllib.parse import unquote_to_bytes
 import httptools
 from starlette.types import Scope
 
-from waypost._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX
 from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.exchange import (
     HEADER_BYTES,
@@ -38,6 +37,7 @@ from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.chunking import pause
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost.errors import Overloaded
+from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX
 
 if TYPE_CHECKING:
     from waypost._server.api.http_server.server import HttpServer

@@ -15,7 +15,6 @@ from urllib.parse import parse_qsl
 from starlette.requests import Request
 from starlette.types import Scope
 
-from waypost._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, HEADER_FIELDS_MAX, URL_BYTES_MAX
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.health_checks import PROBE_HEADER
 from waypost._server.api.http_server.disconnects import ClientGone
@@ -27,6 +26,7 @@ from waypost._server.api.http_server.errors import (
     UrlTooLong,
 )
 from waypost.errors import Invalid, did_you_mean, none_of
+from waypost.model._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
 BODY_TIMEOUT_S: Final = 10.0
 """The timeout for receiving a complete request body.

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from waypost._limits import HEAD_BYTES_MAX, URL_BYTES_MAX
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.repeated import RepeatedRequests
@@ -15,6 +14,7 @@ from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
+from waypost.model._limits import HEAD_BYTES_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
-from waypost._limits import REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._server.api.native.handler import RequestHandler
@@ -36,6 +35,7 @@ from waypost.errors import (
     WaypostError,
 )
 from waypost.model import Record
+from waypost.model._limits import REQUEST_BYTES_MAX
 
 if TYPE_CHECKING:
     from waypost._server.api.native.server import NativeServer

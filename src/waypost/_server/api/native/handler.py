@@ -19,13 +19,6 @@ import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from waypost._limits import (
-    CLIENT_CHARS_MAX,
-    COMMANDS_PER_WRITE_MAX,
-    DRAIN_MS_MAX,
-    SESSION_CHARS_MAX,
-    STRING_CHARS_MAX,
-)
 from waypost._protocol import wire
 from waypost._protocol.certificates import client_certificate, requested_key
 from waypost._protocol.commands import (
@@ -87,6 +80,13 @@ from waypost.model import (
     validate_service,
     validate_ttl,
     validate_why,
+)
+from waypost.model._limits import (
+    CLIENT_CHARS_MAX,
+    COMMANDS_PER_WRITE_MAX,
+    DRAIN_MS_MAX,
+    SESSION_CHARS_MAX,
+    STRING_CHARS_MAX,
 )
 
 if TYPE_CHECKING:

@@ -14,27 +14,6 @@ from typing import Annotated, Any, Final, Literal, TypeVar, cast
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, inspect
 
-from waypost._limits import (
-    BODY_CHARS_MAX,
-    CHECK_TTL_MS_MAX,
-    CHECK_TTL_MS_MIN,
-    CHECKS_PER_OWNER_MAX,
-    DEREGISTER_AFTER_MS_MAX,
-    HEADER_CHARS_MAX,
-    HEADERS_MAX,
-    HOST_CHARS_MAX,
-    IN_A_ROW_MAX,
-    INTERVAL_MS_MAX,
-    INTERVAL_MS_MIN,
-    META_PAIRS_MAX,
-    META_VALUE_CHARS_MAX,
-    TARGET_CHARS_MAX,
-    TEXT_CHARS_MAX,
-    TTL_MS_MAX,
-    TTL_MS_MIN,
-    WEIGHT_MAX,
-    WHY_CHARS_MAX,
-)
 from waypost._protocol.agents.descriptions import as_meta
 from waypost._protocol.health_checks import (
     INTERVAL_MS_DEFAULT,
@@ -63,6 +42,27 @@ from waypost.model import (
     validate_service,
     validate_ttl,
     validate_why,
+)
+from waypost.model._limits import (
+    BODY_CHARS_MAX,
+    CHECK_TTL_MS_MAX,
+    CHECK_TTL_MS_MIN,
+    CHECKS_PER_OWNER_MAX,
+    DEREGISTER_AFTER_MS_MAX,
+    HEADER_CHARS_MAX,
+    HEADERS_MAX,
+    HOST_CHARS_MAX,
+    IN_A_ROW_MAX,
+    INTERVAL_MS_MAX,
+    INTERVAL_MS_MIN,
+    META_PAIRS_MAX,
+    META_VALUE_CHARS_MAX,
+    TARGET_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    TTL_MS_MAX,
+    TTL_MS_MIN,
+    WEIGHT_MAX,
+    WHY_CHARS_MAX,
 )
 
 CHECK_ID_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$"

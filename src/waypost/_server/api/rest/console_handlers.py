@@ -11,7 +11,6 @@ from typing import Annotated, Any, Final
 import msgspec
 from starlette.responses import Response
 
-from waypost._limits import WEIGHT_MAX
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
@@ -24,11 +23,11 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.registry.auth.principals import require_request
-from waypost._server.registry.chunking import json_array
+from waypost._server.registry.chunking import json_array, select_in_slices
 from waypost._server.registry.diagnostics.history import NOW_MS
-from waypost._server.registry.reads.response_cache import select_in_slices
 from waypost.errors import Rejected
 from waypost.model import Query, Revision, validate_service
+from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
 """The maximum number of keys or audit entries per response.

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
-from waypost._limits import TEXT_CHARS_MAX
 from waypost._server.api.xds.delta import DeltaRequest
 from waypost._server.api.xds.resources import Resource
 from waypost._server.api.xds.sotw import SotwRequest
 from waypost._server.api.xds.stream import Response
 from waypost._server.interop import protobuf
 from waypost.errors import Invalid, shortened
+from waypost.model._limits import TEXT_CHARS_MAX
 
 _discovery: Final[Any] = import_module("envoy.service.discovery.v3.discovery_pb2")
 _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError

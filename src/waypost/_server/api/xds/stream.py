@@ -10,11 +10,11 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from waypost._limits import STRING_CHARS_MAX
 from waypost._server.api.xds.names import name_of, service_of
 from waypost._server.api.xds.resources import CDS, IN_ORDER, Kind, Resource
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
+from waypost.model._limits import STRING_CHARS_MAX
 
 _Sent = TypeVar("_Sent")
 

@@ -1,6 +1,6 @@
 /* Parse instances, records and commands into spans that point into their encoded bytes.
  *
- * These structs mirror the Python structs in model.py and commands.py. If a Python struct gains a
+ * These structs mirror the Python structs in the model package and commands.py. If a Python struct gains a
  * field, the array length no longer matches and all work falls back to Python.
  */
 #pragma once

@@ -1,11 +1,11 @@
 /* Check whether a client's registrations can be appended to the log unchanged.
  *
- * This mirrors `validate_instance` in model.py and `RequestHandler._prepare` in the native API. It
+ * This mirrors `validate_instance` in the model package and `RequestHandler._prepare` in the native API. It
  * may reject input that they accept, but must never accept input that they reject or rewrite.
  */
 #include "extension.h"
 
-/* The limits from _limits.py. A test checks both sides of each limit. */
+/* The limits from model/_limits.py. A test checks both sides of each limit. */
 enum {
     SERVICE_CHARS_MAX = 2048,
     TAGS_MAX = 1024,

@@ -121,8 +121,7 @@ async def open_epoch(
             if is_member and found.init.registry_id:
                 raise restore_error(client, "a node without a data directory has accepted this")
             _compare(keys, found.init, epoch)
-            is_compared = uploaded is not None and uploaded.digest == found.init.digest
-            if is_member and held == 1 and not is_compared:
+            if is_member and held == 1 and not (uploaded and uploaded.digest == found.init.digest):
                 await _compare_state(keys, found.init, state())
             return found
         if held > 1:

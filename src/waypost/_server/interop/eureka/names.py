@@ -13,7 +13,6 @@ import re
 from typing import Final
 from urllib.parse import quote
 
-from waypost._limits import ID_CHARS_MAX
 from waypost.errors import Invalid
 from waypost.model import (
     InstanceId,
@@ -22,6 +21,7 @@ from waypost.model import (
     validate_instance_id,
     validate_service,
 )
+from waypost.model._limits import ID_CHARS_MAX
 
 _ESCAPED: Final = "eureka:"
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")

@@ -12,14 +12,6 @@ import uuid
 from collections.abc import Callable, Iterable
 from typing import assert_never
 
-from waypost._limits import (
-    EVENT_TEXT_CHARS_MAX,
-    KEY_BYTES_MAX,
-    LOCK_SESSION_CHARS_MAX,
-    OPERATIONS_MAX,
-    PAYLOAD_BYTES_MAX,
-    VALUE_BYTES_MAX,
-)
 from waypost._protocol.commands import (
     Attach,
     CheckKey,
@@ -63,6 +55,14 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
 from waypost.model import Attachment, Revision, validate_instance
+from waypost.model._limits import (
+    EVENT_TEXT_CHARS_MAX,
+    KEY_BYTES_MAX,
+    LOCK_SESSION_CHARS_MAX,
+    OPERATIONS_MAX,
+    PAYLOAD_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
 
 
 class Full(Rejected):

@@ -23,7 +23,7 @@ from waypost._server.registry.chunking import (
     cooperatively,
     in_slices,
     is_large,
-    sorted_cooperatively,
+    select_in_slices,
 )
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.shared import SharedResponses, Version
@@ -137,13 +137,3 @@ class ResponseCache:
         if instances is None:
             return False, []
         return True, select(instances.values(), query)
-
-
-async def select_in_slices(rows: Iterable[Row], query: Query) -> list[Row]:
-    """Return the rows that ``select`` would choose, working in time slices."""
-    trusted, suspect = list[tuple[str, Row]](), list[tuple[str, Row]]()
-    async for batch in cooperatively(batches(rows)):
-        for record in select(map(unpack, batch), query):
-            is_fallback = record.suspect and query.health != "any"
-            (suspect if is_fallback else trusted).append((record.instance.id, pack(record)))
-    return [row async for _, row in cooperatively(await sorted_cooperatively(trusted or suspect))]

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
-from waypost._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 from waypost._protocol import wire
 from waypost._protocol.addresses import ADDRESS_DEFAULT, parse_addresses
 from waypost._protocol.commands import (
@@ -35,6 +34,7 @@ from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownService
 from waypost.model import InstanceId, Record, ServiceName, is_pickable, validate_instance
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 CONNECT_S: Final = 3.0
 """The connection timeout. A short timeout lets the sync quickly try the next node."""

@@ -11,6 +11,8 @@ that was stored under a higher limit therefore stays readable. The catalog also 
 
 from typing import Final
 
+from waypost import errors
+
 # All fields
 
 STRING_CHARS_MAX: Final = 4_096
@@ -26,8 +28,8 @@ NUMBER_MAX: Final = 2**63 - 1
 Clients in most languages use signed 64-bit integers. The sum of two such numbers can still be
 encoded in MessagePack.
 """
-MESSAGE_CHARS_MAX: Final = 2_048
-"""The maximum length of an error message. Only a message that quotes long input is shortened."""
+MESSAGE_CHARS_MAX: Final = errors.MESSAGE_CHARS_MAX
+"""The maximum length of an error message."""
 
 # Instances
 

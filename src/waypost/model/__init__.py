@@ -19,7 +19,8 @@ from typing import Literal, NewType
 
 import msgspec
 
-from waypost._limits import (
+from waypost.errors import Invalid
+from waypost.model._limits import (
     HOST_CHARS_MAX,
     ID_CHARS_MAX,
     META_PAIRS_MAX,
@@ -37,7 +38,6 @@ from waypost._limits import (
     WEIGHT_MAX,
     WHY_CHARS_MAX,
 )
-from waypost.errors import Invalid
 
 __all__ = [
     "Change",
