@@ -1,5 +1,5 @@
 # Prometheus alerting rules. They assume that a job named "waypost" scrapes every node.
-# Each rule fires when a node reports the problem of the same name, which 'waypost status' describes.
+# Each rule corresponds to the problem of the same name, which 'waypost status' describes.
 # See docs/runbook.md for how to respond to each alert.
 groups:
   - name: waypost
@@ -71,7 +71,7 @@ groups:
         expr: max by (job) (waypost_eviction_paused) > 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "Many providers fell silent together, and {{ $value }} instances will be removed within 5 minutes.", runbook: "docs/runbook.md#waypostevictionpaused"}
+        annotations: {summary: "Many providers fell silent together. The eviction of {{ $value }} instances is paused for up to 5 minutes.", runbook: "docs/runbook.md#waypostevictionpaused"}
       - alert: WaypostBackupOverdue
         expr: waypost_problems{kind="BackupOverdue"} > 0
         for: 5m
