@@ -68,7 +68,7 @@ CHOSEN_MAX: Final = 4096
 The limit keeps the URLs of removed providers from accumulating in memory.
 """
 CHOSEN_SPARE: Final = 256
-"""The number of remembered URLs above which those of removed providers are forgotten.
+"""The number of cached URLs above which the URLs of removed providers are dropped.
 
 Below this number, a call to a removed provider's URL still fails over to another provider.
 """

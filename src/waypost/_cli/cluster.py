@@ -293,7 +293,7 @@ def upgrade(server: str) -> int | None:
         await request_cluster(server, ClusterRequest("upgrade"))
         node, _ = await read_status(server)
         if output.is_for_people():
-            echo(f"The cluster uses version {node.cluster_version}, the newest that it supports.")
+            echo(f"The cluster version is {node.cluster_version}. The upgrade is complete.")
         else:
             output.print_json({"cluster_version": node.cluster_version})
 

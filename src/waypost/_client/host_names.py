@@ -1,8 +1,8 @@
 """Resolve host names, and keep connecting while the name server is slow or down.
 
-Callers resolve a name first and start their connect timeout afterward. Only the first lookup of a
-name is awaited in full. If a later lookup is slow or fails, the last known addresses are used, and
-the lookup finishes in the background (compare "serve-stale" in RFC 8767).
+Callers resolve a name first and start their connect timeout afterward. They wait for the first
+lookup of a name. If a later lookup is slow or fails, they use the last known addresses, and the
+lookup finishes in the background (compare "serve-stale" in RFC 8767).
 
 ``getaddrinfo`` cannot be canceled, and blocks a thread for many seconds if a name server does not
 respond. The event loop's thread pool is small, is also needed for disk I/O, and delays shutdown

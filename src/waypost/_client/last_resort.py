@@ -35,14 +35,14 @@ log = logging.getLogger("waypost.client")
 
 WHY_LAST_RESORT: Final = "lease expired; used as a last resort"
 _MAY_HAVE_EXPIRED: Final = ("lease expired", "connection lost", WHY_MISSED)
-"""The beginnings of the reasons for a removal that the provider may not have intended."""
+"""The prefixes of the removal reasons after which a provider may still be running."""
 POLL_S: Final = 0.5
 """The interval between requests to the registry, which bounds the use of a withdrawn instance."""
 PROBE_S: Final = 2.0
 """The interval between connection tests. It is long enough to add little load to the instances."""
 TIMEOUT_S: Final = 2.0
 """The timeout of a request or a connection test. It allows TCP to retransmit one lost packet."""
-REST_S: Final = 30.0
+SKIP_S: Final = 30.0
 """How long an instance is not used after it has failed consecutive calls.
 
 A hung process still accepts connections, so most calls would otherwise wait for their timeout.
@@ -69,7 +69,7 @@ class LastResort:
         self._listed_at = ("", 0)
         """The cluster id and the revision of ``_listed``."""
         self._responding: set[InstanceId] = set()
-        self._rests_until: dict[InstanceId, float] = {}
+        self._skipped_until: dict[InstanceId, float] = {}
         self._usable: dict[InstanceId, Record] = {}
         self._until_s = 0.0
         self._task: asyncio.Task[None] | None = None
@@ -112,13 +112,13 @@ class LastResort:
         if self._task is not None:
             self._task.cancel()
         self._task, self.is_checking, self._is_logged = None, False, False
-        self._removed, self._listed, self._usable, self._rests_until = {}, {}, {}, {}
+        self._removed, self._listed, self._usable, self._skipped_until = {}, {}, {}, {}
         self._responding = set()
 
-    def rest(self, instance_id: InstanceId) -> None:
+    def skip(self, instance_id: InstanceId) -> None:
         """Stop using an instance for a while, because its calls fail."""
         if instance_id in self._usable:
-            self._rests_until[instance_id] = asyncio.get_running_loop().time() + REST_S
+            self._skipped_until[instance_id] = asyncio.get_running_loop().time() + SKIP_S
             self._publish()
 
     async def _run(self) -> None:
@@ -185,8 +185,8 @@ class LastResort:
         now_s = asyncio.get_running_loop().time()
         known = self._listed | self._removed
         self._responding.intersection_update(known)
-        self._rests_until = {key: end for key, end in self._rests_until.items() if end > now_s}
-        usable = {key: known[key] for key in self._responding if key not in self._rests_until}
+        self._skipped_until = {key: end for key, end in self._skipped_until.items() if end > now_s}
+        usable = {key: known[key] for key in self._responding if key not in self._skipped_until}
         if usable != self._usable:
             self._usable = usable
             self._on_change()

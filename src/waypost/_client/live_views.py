@@ -374,7 +374,7 @@ class LiveView:
             self._views.forget(self)
 
     def end(self) -> None:
-        """Stop the watch for good, and cache the instances for use during a later outage."""
+        """Stop the watch permanently, and cache the instances for use during a later outage."""
         self._is_forgotten = True
         self.last_resort.stop()
         # Don't let the names of services that are gone push useful entries out of the cache.
@@ -479,8 +479,8 @@ class LiveViews:
 
         def on_going() -> None:
             leave()
-            # A node also sends its clients away when it loses its quorum. Ask for the reason if
-            # this client finds no better node.
+            # A node also tells its clients to leave when it loses its quorum. Poll its status, in
+            # case this client finds no better node and stays.
             node.poll(POLL_MAX_S / 2)
 
         connection.on_going = on_going

@@ -1,8 +1,8 @@
 """Track how current the data of the connected node is.
 
-A node that has a quorum is at most moments behind, so the client normally does not ask. A node
-without a quorum may be arbitrarily far behind, for example after a restart. The client then polls
-the node's status until the node is current again.
+A node that has a quorum lags only briefly, so the client normally does not check. A node without a
+quorum may be arbitrarily far behind, for example after a restart. The client then polls the node's
+status until the node is current again.
 """
 
 import asyncio

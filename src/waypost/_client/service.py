@@ -34,9 +34,9 @@ IDLE_S: Final = 300.0
 Watching the service again costs one round trip, which is negligible once in five minutes.
 """
 EMPTY_IDLE_S: Final = 30.0
-"""The same limit as ``IDLE_S`` for a service without instances.
+"""How long a client keeps watching an unused service that has no instances.
 
-The limit is shorter, because such a view has nothing that could be needed during an outage.
+The time is shorter than ``IDLE_S``, because an empty view is of no use during an outage.
 """
 
 
@@ -174,7 +174,7 @@ class LiveService:
         self.holders: WeakSet[object] = WeakSet()
         """The objects, such as an application's handles, that prevent the release."""
         self.idle_s = 0.0
-        """The connected time since the last use. Users that are not holders must reset it."""
+        """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
         self._in_flight = 0
         self.policy: PolicyName = policy
         self.pool = Pool(
@@ -230,7 +230,7 @@ class LiveService:
                 self.pool.finish(endpoint, elapsed_ns, ok)
         if not ok and endpoint.is_out and endpoint.record.why == WHY_LAST_RESORT:
             with suppress(Unavailable):  # The client may be closed.
-                self._client_loop.soon(partial(self.live_view.last_resort.rest, endpoint.id))
+                self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
         return elapsed_ns
 
     def release(self, started: "StartedCall") -> None:

@@ -57,10 +57,10 @@ STALE_MS: Final = 2_000
 A node reports such an age only if it has no quorum.
 """
 RESET_AFTER_MS: Final = 5_000
-"""How much later than a cache file a lower revision must be current to replace the file.
+"""Data that is this much more recent than a cache file replaces the file, whatever its revision.
 
-This happens if a registry lost writes but kept its cluster id. The margin is longer than a client
-needs to notice that its node has no quorum.
+A revision can decrease if a registry has lost writes but kept its cluster id. The margin is longer
+than a client needs to notice that its node has no quorum.
 """
 LOCK_WAIT_S: Final = 0.5
 """How long to wait for another process that is writing to the cache directory.
@@ -87,7 +87,7 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedService) -> bool:
-    """Return True if data with this origin and date must not replace a cache entry.
+    """Return True if data with this cluster id, revision and time is older than a cache entry.
 
     Revisions order the states of one cluster. The states of different clusters, such as those
     before and after a restore, can only be ordered by the time at which they were current.
@@ -107,7 +107,7 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
     if is_older(new.cluster, new.revision, new.as_of_ms, old):
         return None
     if new.cluster == old.cluster and new.as_of_ms <= 1:
-        # The node could not date its data, but the data is at least as recent as the old entry.
+        # The age of the new data is unknown, but it is at least as recent as the old entry.
         return msgspec.structs.replace(new, as_of_ms=old.as_of_ms)
     return new
 

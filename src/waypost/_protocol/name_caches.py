@@ -13,7 +13,7 @@ _caches: list[Any] = []
 
 
 def name_cache(entries_max: int) -> Callable[[_Function], _Function]:
-    """Return a decorator like ``functools.lru_cache``, whose cache ``trim_name_caches`` knows."""
+    """Return a ``functools.lru_cache`` decorator whose cache ``trim_name_caches`` can clear."""
 
     def decorate(function: _Function) -> _Function:
         cached = lru_cache(entries_max)(function)

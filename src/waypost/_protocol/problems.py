@@ -42,7 +42,7 @@ class NodeProblem(msgspec.Struct, frozen=True, gc=False):
     kind: str
     """One of ``KINDS``. A newer node may report other kinds."""
     severity: Severity
-    """Whether the node is unready (``critical``), broken in part (``error``) or at risk."""
+    """``critical`` if the node is unready, ``error`` if something is broken, or ``warning``."""
     message: str
     """A description of the problem, followed by the fix."""
     subject: str = ""

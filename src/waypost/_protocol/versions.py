@@ -23,13 +23,13 @@ V3: Final = 3
 
 Its rules are:
 
-- A secured registry records the order in which services arrive on a node, and that order decides
-  between equal ids. A lock session can name the service of a check that it depends on.
+- A secured registry records the order in which services first register on a Consul node, and uses
+  that order to resolve duplicate ids. A lock session stores the service of each of its checks.
 - In a secured registry, a claimed incarnation does not raise the shared counter. Raising the
   cluster to this version repairs a counter that an earlier claim exhausted.
-- The outcomes that deduplicate a client's writes expire (see ``deduplication.EXPIRY_MS``).
-- Nodes share ``ReportSilence`` commands, and pause eviction while many providers are silent.
-- Saved outcomes are bounded in bytes, are evicted fairly, and are removed with their identity.
+- The outcomes that are saved to deduplicate writes expire (see ``deduplication.EXPIRY_MS``). They
+  are also bounded in bytes, evicted fairly, and removed when their identity is revoked.
+- Nodes write ``ReportSilence`` commands, and pause eviction while many providers are silent.
 - Quotas also count nodes, the catalog operations of transactions, the output of checks, the ids of
   sessions, and keys by their size in UTF-8.
 - Cluster time also counts leader changes and downtime, so snapshots store the leader's wall clock.

@@ -61,11 +61,11 @@ CHECK_EVERY_S: Final = 0.01
 
 A longer interval would slow down every startup.
 """
-LOOK_NS: Final = 1_000_000_000
+LEADER_WAIT_NS: Final = 1_000_000_000
 """How long a restarted node looks for a leader before it serves the state from its disk.
 
-Most clients cannot tell that this state is older than the state that another node gave them. The
-wait covers connecting to the peers and one election.
+That state may be older than the one that a client got from another node, and most clients cannot
+detect this. The wait is long enough to connect to the peers and hold one election.
 """
 CATCH_UP_NS: Final = 5_000_000_000
 """How long a restarted node that has found a leader may catch up before it serves its state.
@@ -268,7 +268,8 @@ class Server:
         started_ns = waiting_since = self._clock()
         while node.is_blank or (
             node.age_ms == AGE_UNKNOWN_MS
-            and self._clock() - started_ns < (CATCH_UP_NS if node.engine.status.leader else LOOK_NS)
+            and self._clock() - started_ns
+            < (CATCH_UP_NS if node.engine.status.leader else LEADER_WAIT_NS)
         ):
             if self._clock() - waiting_since > WARN_EVERY_NS:
                 waiting_since = self._clock()

@@ -27,13 +27,16 @@ _NEVER: Final = 2**31 - 1
 _CHECK_EVERY: Final = 40
 """The number of young collections after which the heap is measured, which takes a millisecond."""
 _CHEAP_S: Final = 0.02
-"""The longest expected pause for which a full collection runs without urgent need."""
+"""The expected pause below which a full collection counts as cheap."""
 _BLOCK_S: Final = 0.3e-6
 """The time that a full collection takes for each new memory block, on a slow machine."""
 _GROWTH_BLOCKS: Final = 5_000
 """The growth of the heap below which a full collection cannot free much. It is about 500 KB."""
 _PEAK_CHECKS: Final = 60
-"""The number of measurements for which a connection counts. Its requests may outlive it briefly."""
+"""The number of measurements over which the peak number of connections is taken.
+
+Requests can briefly outlive their connection, so the current number would be too low.
+"""
 _CONNECTION_BLOCKS: Final = 400
 """A generous estimate of the memory blocks of one connection with a request in progress."""
 

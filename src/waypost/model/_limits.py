@@ -47,7 +47,7 @@ Traefik and Fabio are configured through tags, with several tags for each route.
 TAGS_CHARS_MAX: Final = 65_536
 """The maximum total length of the tags in an instance or a query.
 
-A single tag has no lower limit, because a Traefik rule can list hundreds of hosts.
+There is no separate limit per tag, because a Traefik rule can list hundreds of hosts.
 """
 PORTS_MAX: Final = 256
 """The maximum number of named ports per instance. Real services have fewer than ten."""

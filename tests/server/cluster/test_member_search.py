@@ -170,7 +170,7 @@ async def test_join_is_refused_for_directory_with_its_own_registry(tmp_path: Pat
         await world.start("a", secret_file="")
         await world.stop()
 
-        with pytest.raises(Invalid, match="a registry of its own"):
+        with pytest.raises(Invalid, match="already contains a single-node registry"):
             await world.start("a", seeds=(world.line["b"],))
 
 

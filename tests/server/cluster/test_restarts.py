@@ -30,7 +30,7 @@ async def replicate(world: World, instance_id: str) -> None:
 async def test_member_restarted_alone_serves_its_last_state(
     tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "LOOK_NS", 0)
+    monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
     async with scenario(tmp_path) as world:
         await world.start(*"abc", engine=engine)
         await replicate(world, "idle")

@@ -12,10 +12,10 @@ A leader without a quorum steps down after 1.5 T (CheckQuorum, thesis, section 6
 T adapts to the observed pauses (see ``election_timeout``). Members skip the timeout if the leader's
 process has exited.
 
-An election takes two disk writes in a row, which can take much longer than T. No timeout has to
-cover them. A member that is writing a promise neither starts nor answers a pre-vote, so a new
-election cannot start while a quorum depends on those writes. Afterward, the member allows its peers
-the same time. The candidate keeps counting late promises in the meantime.
+An election takes two disk writes in a row, which can take much longer than T. Instead of using a
+longer timeout, a member that is writing a promise neither starts nor answers a pre-vote, so a new
+election cannot start while a quorum depends on those writes. The member then waits equally long for
+its peers to write their promises. Meanwhile, the candidate keeps counting late promises.
 """
 
 from abc import ABC, abstractmethod
@@ -197,7 +197,7 @@ class Roles(ABC):
         return self._is_stalled or state.is_promising_slowly or state.now < self._peers_write_until
 
     def _wait_for_peer_disks(self) -> None:
-        """Give the peers as long for their promises as this member's slow promise has taken."""
+        """Wait as long for the peers' disks as this member has waited for its own disk."""
         state, journal = self._state, self._state.journal
         # Take the shorter of two writes, because a single stall says nothing about other disks.
         self._peers_write_until = state.now + min(journal.waited(state.now), journal.last_latency)

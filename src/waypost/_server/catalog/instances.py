@@ -50,9 +50,9 @@ Cluster versions before 3 assigned numbers above ``INCARNATION_MAX`` after a cla
 Requests must be able to name these incarnations.
 """
 CLAIM_MAX = 2**52
-"""The highest incarnation that a node passes on for an instance that does not already have it.
+"""The highest incarnation that a client may claim, unless the instance already has it.
 
-Half of the range stays free, so that no claim can exhaust the incarnations that follow it.
+The upper half of the range stays free, so that a claim cannot exhaust the counter.
 """
 _REPAIRED_SERIAL = 2**48
 """The value of a repaired counter. No registry reaches it by counting, so no number is reused."""

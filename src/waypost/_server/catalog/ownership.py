@@ -92,7 +92,7 @@ def run_as_owner(
     claims = _claims(catalog, acts_for.name, command)
     if catalog.version >= V3:
         for thing, share in claims.items():
-            share.bytes += _further_bytes(thing, share)
+            share.bytes += _extra_bytes(thing, share)
     if acts_for.quota is None:
         claims = _without_takeovers(catalog, claims)
     elif claims and (refused := owners.excess(claims, acts_for.quota)):
@@ -116,7 +116,7 @@ def run_as_owner(
 
 
 def _settings_of(command: Command) -> list[OnNode | OnService | OnCheck]:
-    """Return the changes that a command makes to nodes, or through nodes, as "set" operations."""
+    """Return the "set" operations of a transaction, or the equivalent for a node or its check."""
     match command:
         case PutNode(entry):
             return [OnNode("set", entry)]
@@ -166,7 +166,7 @@ def _recount(catalog: Catalog, thing: Thing, owner: str) -> None:
     else:
         checks = [state.check for state in catalog.checks.own(thing)]
         share = _claim_of_instance(owner, catalog.services.record(thing).instance, checks)[thing]
-    share.bytes += _further_bytes(thing, share)
+    share.bytes += _extra_bytes(thing, share)
     catalog.owners.put(thing, share)
 
 
@@ -207,7 +207,7 @@ def _claims(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]
             return {}
 
 
-def _further_bytes(thing: Thing, share: Share) -> int:
+def _extra_bytes(thing: Thing, share: Share) -> int:
     """Return the bytes that a resource uses but that cluster versions before 3 did not count.
 
     Each check reserves room for its longest output, because probes write it without an identity.

@@ -49,7 +49,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     """The fingerprint of the cluster secret at the last start, or empty if there was no secret."""
     claimed_by: str = ""
-    """The host of a member of an existing cluster to which this node gave way, or else empty."""
+    """The host whose claim this node has accepted (see ``second_registry``), or else empty."""
 
 
 def generate_nid() -> int:
@@ -86,8 +86,8 @@ def unreadable_identity(directory: str, why: str) -> CorruptData:
     return CorruptData(
         f"{directory}/{IDENTITY} cannot be used ({why}). Restore it from a backup, or recreate it "
         f'as {{"format": {FORMAT}, "cluster": "<16 hex digits>", "node": "<name>", "nid": '
-        f"<number>}}. 'waypost snapshot inspect {directory} --json' shows the cluster, and shows "
-        "the nid as 'node'."
+        f"<number>}}. 'waypost snapshot inspect {directory} --json' shows the values for "
+        "'cluster' and 'nid' in its fields 'cluster' and 'node'."
     )
 
 

@@ -31,7 +31,7 @@ log = logging.getLogger("waypost.cluster")
 POLL_EVERY_S: Final = 1.0
 """The interval between requests to a configured address while a member is missing.
 
-A member that starts later sends its own request at once, so a longer interval costs no time.
+A member that starts later sends its own request immediately, so the interval does not delay it.
 """
 
 

@@ -81,16 +81,16 @@ class Cluster:
             snapshots, self.peers.send, engine.snapshot_staged, self.name_of
         )
         self._snapshot_receiver.is_allowed = lambda: not engine.is_taking_snapshot
-        node.problems.watch(self._snapshot_receiver.task, "receiver of snapshots")
+        node.problems.watch(self._snapshot_receiver.task, "snapshot receiver")
         self._rebalance = ClientRebalance()
         self._health = PeerHealth(node, engine, self.peers, self.calls)
         node.problems.add_readiness(self._health.problems)
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
         self.on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None = None
-        """The handler for claims, or None if this node never gives way to another cluster."""
+        """The handler for claims, or None if this node never accepts a claim."""
         self._tasks: list[asyncio.Task[None]] = []
-        self._start(self.security.keep_recording(), "recording of node keys")
-        self._start(self._health.run(), "monitoring of the members")
+        self._start(self.security.keep_recording(), "node key recorder")
+        self._start(self._health.run(), "member monitor")
         self.serve = self.calls.serve
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
@@ -108,7 +108,7 @@ class Cluster:
     def search(self, configured: Iterable[str]) -> None:
         """Start the tasks that look for missing members and store their new addresses."""
         self._start(self._search.run(configured), "search for missing members")
-        self._start(self.membership.keep_addresses(), "recording of member addresses")
+        self._start(self.membership.keep_addresses(), "member address recorder")
 
     def _reconnect(self) -> None:
         self.want({nid: peer.address for nid, peer in self._engine.member_status.peers.items()})

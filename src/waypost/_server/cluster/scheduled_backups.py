@@ -51,7 +51,7 @@ class ScheduledBackups:
         self._prefix = f"{node.cluster}-{node.name}-"
         self._saved_s = time.monotonic()
         """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
-        self._has_looked = False
+        self._has_read_folder = False
         self._last_error = ""
         registry.count_also(self._metrics)
         node.problems.add(self._problems)
@@ -60,9 +60,9 @@ class ScheduledBackups:
         PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
         while True:
             try:
-                if not self._has_looked:
+                if not self._has_read_folder:
                     self._saved_s = time.monotonic() - await asyncio.to_thread(self._age_on_disk_s)
-                    self._has_looked = True
+                    self._has_read_folder = True
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
                 self._saved_s, self._last_error = time.monotonic(), ""

@@ -47,11 +47,11 @@ The wait covers a connection attempt that began while the machine was down, and 
 YOUNG_NS: Final = 600_000_000_000
 """How long a new open registry accepts claims although it contains data.
 
-Providers register with an open registry by themselves, so data does not show that an operator
-wanted the registry. Ten minutes are enough for the other members to reboot.
+Providers register with an open registry automatically, so data does not prove that an operator
+meant to create it. Ten minutes are enough for the other members to reboot.
 """
 REPORT_NS: Final = 5_000_000_000
-"""How long an ignored claim is reported. The period spans several claims, so it has no gaps."""
+"""How long an ignored claim is reported. It spans several claims, so the report has no gaps."""
 
 
 async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
@@ -87,11 +87,11 @@ def claimed_error(identity: DirectoryIdentity, data_dir: str) -> Invalid:
 
 
 class ClaimGuard:
-    """Decides whether a node that created its own registry gives way to an existing cluster.
+    """Decides whether a node that created its own registry accepts a claim and exits.
 
-    Only a registry that was created implicitly and has never had another node gives way. If the
-    sender does not prove that it has this node's secret, the registry must also be empty, or be
-    both open and young.
+    The registry must have been created without ``--cluster`` or a restore, and must never have had
+    another node. Unless the sender proves that it has this node's secret, the registry must also be
+    empty, or be an open registry that is younger than ``YOUNG_NS``.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class ClaimGuard:
         senders: asyncio.Queue[str] = asyncio.Queue(1)
 
         def respond(transport: asyncio.BaseTransport, kind: int, body: bytes) -> bytes:
-            if kind == CLAIM and self._is_meant(body) and senders.empty():
+            if kind == CLAIM and self._is_for_this_node(body) and senders.empty():
                 senders.put_nowait(_sender(transport))
             raise Unavailable("The node is starting. Try again in a moment.")
 
@@ -123,7 +123,11 @@ class ClaimGuard:
         """Return the handler for the claims that a running node receives."""
 
         def handle(transport: asyncio.BaseTransport, body: bytes) -> None:
-            if self._identity.claimed_by or not self._is_meant(body) or _has_had_peers(node):
+            if (
+                self._identity.claimed_by
+                or not self._is_for_this_node(body)
+                or _has_had_peers(node)
+            ):
                 return
             proof = peer_credentials(transport).fingerprint
             if (proof and proof == node.fingerprint) or self._is_expendable(node):
@@ -141,7 +145,7 @@ class ClaimGuard:
         )
         return handle
 
-    def _is_meant(self, body: bytes) -> bool:
+    def _is_for_this_node(self, body: bytes) -> bool:
         claim = peer_frames.decode_claim(body)
         return claim.name == self._identity.node and claim.cluster != self._identity.cluster
 

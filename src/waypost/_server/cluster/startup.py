@@ -478,8 +478,8 @@ def _compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
         return
     if config.seeds and epoch.number == 1 and set(epoch.members) == {me}:
         raise Invalid(
-            f"{config.data_dir} contains a registry of its own, so this node cannot join another "
-            "one. Empty the directory to join, or remove --join to keep that registry.",
+            f"{config.data_dir} already contains a single-node registry, so this node cannot join "
+            "a cluster. Empty the directory to join, or remove --join to keep that registry.",
             field="join",
         )
     names = sorted(peer.name for peer in epoch.members.values())

@@ -28,7 +28,7 @@ killed node may forget the commits of this period, so it is barely longer than a
 _SYNC_AFTER_SECONDS: Final = 1.0
 """How long the log must be idle before the recorded commit index is synced.
 
-A write that arrives during this sync has to wait for it, so a log that is in use never does it.
+A write that arrives during this sync has to wait, so the delay is long enough to spare a busy log.
 """
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
 """The interval between attempts to write while the disk is full.

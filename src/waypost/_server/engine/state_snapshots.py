@@ -52,7 +52,7 @@ the log has grown by four times ``SNAPSHOT_LOG_BYTES_MIN``.
 RETRY_S: Final = 5.0
 """The minimum delay before a failed snapshot is retried, so that a repair is noticed quickly."""
 _RETRY_FACTOR: Final = 20
-"""The delay before a retry as a multiple of the failed attempt, which limits retries to 5% CPU."""
+"""The retry delay as a multiple of the failed attempt's duration. Retries use at most 5% CPU."""
 _TURN_S_MAX: Final = 0.015
 """The maximum CPU time to spend encoding a snapshot before yielding to the event loop.
 

@@ -253,7 +253,7 @@ def lost_key(path: Path, what: str) -> CorruptData:
 
 def lost_secret(path: Path, what: str) -> CorruptData:
     """Build the error for a stored cluster secret that is missing or damaged."""
-    fix = "and pass the secret with --secret-file" if path.name == _PRESENT else "if none has it"
+    fix = "and pass the secret with --secret-file" if path.name == _PRESENT else "if no copy exists"
     return CorruptData(
         f"The secret file {path} {what}. Copy the file from another member or a backup, or delete "
         f"it {fix}."

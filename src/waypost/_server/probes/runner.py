@@ -485,8 +485,9 @@ class CheckRunner:
     def _is_kept(self, entry: RosterEntry) -> bool:
         """Return True if a TTL check keeps its status because eviction is paused.
 
-        The instance does not become suspect and still receives calls, so it is kept only as a last
-        resort. A check that a lock session depends on always expires on time.
+        The instance does not become suspect and still receives calls, so it is kept only if its
+        service has no other usable instance. A check that a lock session depends on always expires
+        on time.
         """
         service, instance_id, _, check_id = entry.key
         catalog = self._node.catalog
@@ -498,7 +499,7 @@ class CheckRunner:
             lock_session = catalog.lock_sessions.find(name)
             if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
                 return False
-        return self._node.eviction_pause.keeps(entry.key, only_as_last_resort=True)
+        return self._node.eviction_pause.keeps(entry.key, only_if_all_silent=True)
 
     # Proposals
 

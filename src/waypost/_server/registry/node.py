@@ -128,7 +128,7 @@ class Node:
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
         self.claimed_revision = (0, 0)
-        """A revision beyond this node's that a client has seen, and when the client said so."""
+        """A revision that a client reported but this node had not reached, and the report time."""
 
     # Start and stop
 

@@ -108,7 +108,7 @@ def _collect(sources: Iterable[Source]) -> list[NodeProblem]:
         try:
             problems += source()
         except Exception as error:
-            log.debug("A health check failed unexpectedly.", exc_info=True)
-            message = f"A health check failed ({error!r}). Report this as a bug."
-            problems.append(NodeProblem("ComponentDown", "error", message, "health check"))
+            log.debug("A problem source raised an exception.", exc_info=True)
+            message = f"The node failed to check its own health ({error!r}). Report this as a bug."
+            problems.append(NodeProblem("ComponentDown", "error", message, "self-check"))
     return problems

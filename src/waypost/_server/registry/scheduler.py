@@ -87,7 +87,7 @@ class Scheduler:
             return True
         if not self._is_scheduled:
             # The loop may have iterated any number of times since the slice began. Start a new
-            # slice, which can only be followed by another after the loop has iterated.
+            # slice, and schedule ``_iterate`` so that only one begins in this iteration.
             self._schedule()
             self._begin_slice()
         left_s = self._until_cpu_s - thread_time()

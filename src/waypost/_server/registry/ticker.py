@@ -71,7 +71,7 @@ class Ticker:
         except Exception as error:
             # Keep the timer running, because no lease would ever expire without it.
             if self._failure is None:
-                log.exception("The periodic work failed unexpectedly.")
-            self._failure = crashed("periodic work", error)
+                log.exception("The periodic task failed unexpectedly.")
+            self._failure = crashed("periodic task", error)
         if self._timer is not None:
             self._timer = self._loop.call_later(TICK_S, self._on_timer)

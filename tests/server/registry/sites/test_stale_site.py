@@ -12,7 +12,7 @@ from waypost._server import app
 async def test_copy_is_not_replaced_by_another_cluster_without_a_quorum(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "LOOK_NS", 0)
+    monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
     async with scenario(tmp_path / "other") as other:
         await other.start(*"abc")
         await other.register("a", "undated")

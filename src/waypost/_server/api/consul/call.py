@@ -315,11 +315,11 @@ class Call:
     async def _entries(
         self, site: ConsulState, name: str, render: Render, sites: list[ConsulState]
     ) -> Iterable[Datum]:
-        """Render the entries of a service at one site, once for all filters if they are few."""
+        """Render a service's entries at one site. Filtered queries share those of a small one."""
         view = site.view()
         # Suspect instances are normally reported as passing if no healthy instance exists. That
         # fallback is disabled for the local site if other sites also provide instances.
-        view.has_last_resort = len(sites) == 1 or not site.sites
+        view.falls_back_to_suspects = len(sites) == 1 or not site.sites
         if name == OWN_SERVICE or not self.query.is_narrowed:
             return await render(view, name)
         rows = site.reads.catalog.rows(name)
@@ -330,7 +330,7 @@ class Call:
             entries: list[Datum] = [each async for each in cooperatively(await render(view, name))]
             return entries, len(entries) * _RENDERED_BYTES + 4 * sum(map(len, rows))
 
-        key = "rendered", render, site.service_key(name), view.has_last_resort
+        key = "rendered", render, site.service_key(name), view.falls_back_to_suspects
         return await site.responses.get(key, lambda: site.service_version(name), build, key)
 
     async def _shared(

@@ -136,9 +136,10 @@ def has_meta(catalog: CatalogReader, name: NodeName, wanted: Mapping[str, str]) 
 
 
 def rank_of(catalog: CatalogReader, record: Record) -> int:
-    """Return an instance's rank on its node. An unregistered node has the address of the lowest.
+    """Return an instance's rank on its node.
 
-    An instance without a node comes first, because its node is named after its address.
+    An unregistered node takes its address from the instance with the lowest rank. An instance
+    without a node comes first, because its node is named after its address.
     """
     instance = record.instance
     return catalog.nodes.rank(instance.node, instance.service) if instance.node else -1
@@ -203,7 +204,7 @@ class CatalogView:
     a new view for each request.
     """
 
-    __slots__ = ("_catalog", "_has_pickable", "_servers", "has_last_resort", "nodes")
+    __slots__ = ("_catalog", "_has_pickable", "_servers", "falls_back_to_suspects", "nodes")
 
     def __init__(
         self, catalog: CatalogReader, servers: list[tuple[str, str]], datacenter: str
@@ -212,7 +213,7 @@ class CatalogView:
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
         self._has_pickable: dict[ServiceName, bool] = {}
-        self.has_last_resort = True
+        self.falls_back_to_suspects = True
         """Whether to report suspect instances as passing if their service has no healthy instance.
         """
 
@@ -232,10 +233,10 @@ class CatalogView:
         self._has_pickable[service] = has_pickable
         return (unpack(row) for *_, row in await sorted_cooperatively(places))
 
-    def _is_last_resort(self, record: Record) -> bool:
-        """Return True if a doubted instance is returned when a client resolves its service."""
+    def _is_fallback(self, record: Record) -> bool:
+        """Return True if a suspect instance is returned when a client resolves its service."""
         service = record.instance.service
-        if not self.has_last_resort or not resolvable([record]):
+        if not self.falls_back_to_suspects or not resolvable([record]):
             return False
         if service not in self._has_pickable:
             self._has_pickable[service] = any(map(is_pickable, self._catalog.records(service)))
@@ -393,7 +394,7 @@ class CatalogView:
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"
         is_doubted = record.suspect or instance.weight == 0
-        if is_doubted and not self._is_last_resort(record):
+        if is_doubted and not self._is_fallback(record):
             status = "critical"
             why = record.why or (
                 "The instance's weight is 0."

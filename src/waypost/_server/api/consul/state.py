@@ -38,7 +38,7 @@ class ConsulState:
         self._services = ServiceTopics(reads)
         self.responses = SharedResponses()
         self.audience = object()
-        """The part of a cache key that stands for the permissions of this state's principal."""
+        """The part of a cache key that identifies this state's principal and its permissions."""
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
         """The topic for the list of services and their tags."""
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)

@@ -60,14 +60,14 @@ class DnsConnection(asyncio.Protocol):
         self._client_info = self._connection_tracker.enter_by("dns", transport)
         self._network = network_of(self._client_info.address)
         if len(self._all) >= CONNECTIONS_MAX:
-            self._least_entitled().abort()
+            self._choose_to_close().abort()
         elif not self._connection_tracker.node.files.admit("dns"):
             self._transport.close()
         self._all.add(self)
         self._start_idle_timer()
 
-    def _least_entitled(self) -> "DnsConnection":
-        """Return a connection of the network that has the most, or this one if that is its own."""
+    def _choose_to_close(self) -> "DnsConnection":
+        """Return a connection from the network with the most connections, preferring this one."""
         counts = Counter(each._network for each in self._all)
         ((network, most),) = counts.most_common(1)
         if most <= counts[self._network] + 1:

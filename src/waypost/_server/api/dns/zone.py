@@ -73,7 +73,7 @@ More records could never fit. A TCP message holds at most 65,535 bytes, and the 
 record takes 16 bytes.
 """
 SRV_RECORDS_MAX: Final = 2_048
-"""The maximum number of SRV records per answer. One for an IP address takes more than 32 bytes."""
+"""The maximum number of SRV records per answer. More would not fit in a 64 KiB DNS message."""
 WEIGHT_MAX: Final = 65_535
 """The largest value of the 16-bit SRV weight field."""
 _COARSE: Final = 256

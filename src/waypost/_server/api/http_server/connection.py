@@ -280,7 +280,7 @@ class HttpConnection(asyncio.Protocol):
         if self._exchanges or self._unparsed or self._drained:  # The server has stopped reading.
             self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
         else:
-            self._refuse(408, f"The request headers were incomplete after {HEAD_TIMEOUT_S:g} s.")
+            self._refuse(408, f"The request headers did not arrive within {HEAD_TIMEOUT_S:g} s.")
 
     def _stop_head_timer(self) -> None:
         if self._head_timer is not None:

@@ -75,7 +75,7 @@ class Exchange:
         self._start: Message | None = None
         self._is_chunked = self._is_responding = False
         self._retained: tuple[int, Hashable] = 0, None
-        """The size and the identity of a response that stays in memory until it has been sent."""
+        """The size and a unique key of the response, which stays in memory until it is sent."""
 
     # Request
 

@@ -23,7 +23,7 @@ import ngh2
 
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
-from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX, write_to_tls
+from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
 
@@ -202,7 +202,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             write_to_tls(self._transport, data)
         if not self.is_closed:
             unsent = self._http2.queued_body_size() + self._transport.get_write_buffer_size()
-            self.client_info.note_unread(unsent if unsent > BUFFERED_BYTES_MAX else 0)
+            self.client_info.note_unread(unsent if unsent > WRITE_BUFFER_BYTES else 0)
 
     def fail(self, error: Exception) -> None:
         """Log an error that this connection caused, and close the connection."""

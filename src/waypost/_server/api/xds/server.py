@@ -34,7 +34,7 @@ from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX, UNREAD_BYTES_MAX
+from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
 from waypost._server.registry.chunking import cooperatively, pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -353,7 +353,7 @@ class _StreamHandler:
 @contextlib.asynccontextmanager
 async def _room_for(size: int, client_info: ClientInfo) -> AsyncGenerator[None]:
     """Wait until a client has room for another unread response, and limit the time to send it."""
-    if size <= BUFFERED_BYTES_MAX or (usage := client_info.usage) is None:
+    if size <= WRITE_BUFFER_BYTES or (usage := client_info.usage) is None:
         yield
         return
     size = min(size, UNREAD_BYTES_MAX)

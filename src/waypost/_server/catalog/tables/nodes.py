@@ -12,7 +12,7 @@ from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
 ARRIVALS_MAX: Final = 16
 """The maximum number of services whose order of arrival is recorded per node.
 
-A service keeps its place while it is away, so the limit bounds the memory of a long-lived node.
+A service keeps its place after its instances are gone, so the list would otherwise grow forever.
 """
 
 
@@ -73,7 +73,7 @@ class NodeTable:
         return name in self._on
 
     def rank(self, name: NodeName, service: ServiceName) -> int:
-        """Return a service's place on a node. The owner has rank 0, and unrecorded services tie."""
+        """Return a service's rank on a node. The owner has 0, and unknown services come last."""
         services = self.arrivals.get(name, _UNRECORDED).services
         return services.index(service) if service in services else ARRIVALS_MAX
 

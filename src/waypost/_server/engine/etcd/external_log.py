@@ -156,7 +156,7 @@ class EtcdEpoch:
     def start(self, engine: MemberEngine) -> None:
         """Join the epoch in the background, retrying until etcd is available."""
         self._task = asyncio.get_running_loop().create_task(self._run(engine))
-        self._me.node.problems.watch(self._task, "expiry of sessions in etcd")
+        self._me.node.problems.watch(self._task, "etcd session expiry task")
 
     async def _run(self, engine: MemberEngine) -> None:
         while not (self.log.is_started or self.is_over):
@@ -172,7 +172,7 @@ class EtcdEpoch:
                 await asyncio.sleep(_RETRY_S)
         await self.node_leases.start()
         for task in self.node_leases.tasks:
-            self._me.node.problems.watch(task, "renewal of the etcd lease")
+            self._me.node.problems.watch(task, "etcd lease task")
         await self.expirer.run()
 
     async def leave(self) -> None:

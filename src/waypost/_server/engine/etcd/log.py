@@ -285,7 +285,7 @@ class EtcdLog:
         if await read_registry_id(client, keys) != self._registry_id:
             raise CorruptData(
                 "Another node was started with --accept-data-loss, which gave the registry a new "
-                "id. Restart this node."
+                "cluster id. Restart this node."
             )
         await require_not_restored(client, keys, version=at.version, revision=at.revision)
 

@@ -119,7 +119,7 @@ async def open_epoch(
         found = await read(client, keys, None, held=held)
         if found is not None:
             if is_member and found.init.registry_id:
-                raise restore_error(client, "a node without a data directory has accepted this")
+                raise restore_error(client, "a node without a data directory has accepted the loss")
             _compare(keys, found.init, epoch)
             if is_member and held == 1 and not (uploaded and uploaded.digest == found.init.digest):
                 await _compare_state(keys, found.init, state())

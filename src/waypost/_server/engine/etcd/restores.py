@@ -2,8 +2,8 @@
 
 A restore keeps etcd's cluster id if the peer URLs stay the same, so the id is not enough. A restore
 is also detected if the log is shorter than this node remembers, or if etcd's own Raft log has
-started over. The latter needs no memory on the node: each etcd revision takes at least one Raft
-entry, so the *surplus* of the Raft index over the revision never decreases. A restore keeps the
+started over. The second test needs no state on the node. Each etcd revision takes at least one Raft
+entry, so the Raft index minus the revision (the *surplus*) never decreases. A restore keeps the
 revision but resets the index and the term. Nodes therefore record the surplus and the term in
 ``P/init``, where they become part of every backup.
 
@@ -55,7 +55,7 @@ async def require_not_restored(
         return  # The log has not been created yet or was deleted, which the caller handles.
     init, header = decoded(stored.value, Init, keys.init), response.header
     if init.cluster_id == _RESTORED:
-        raise restore_error(client, "another node has detected this")
+        raise restore_error(client, "another node has detected the restore")
     if init.cluster_id != f"{client.cluster_id:x}":
         raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
     index = await _raft_index(client, header.revision)
@@ -109,7 +109,7 @@ async def read_registry_id(client: EtcdClient, keys: Keys) -> str:
 
 
 async def _raft_index(client: EtcdClient, revision: int) -> int:
-    """Return a Raft index at which etcd had reached ``revision``, or 0 if etcd does not tell."""
+    """Return a Raft index at which etcd had reached ``revision``, or 0 if access is denied."""
     try:
         header, index = await client.raft_index()
     except Invalid:  # With authentication, etcd 3.6 reports its status only to the root role.

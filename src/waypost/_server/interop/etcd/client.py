@@ -59,7 +59,7 @@ The value leaves time for another attempt after two attempts have timed out.
 RETRY: Final = Backoff(base_ms=50, cap_ms=500, min_ms=25)
 """The backoff between attempts. The cap is low, because the node is unusable without etcd."""
 LOGIN: Final = Backoff(base_ms=200, cap_ms=5_000, min_ms=100)
-"""The backoff between logins that do not yield a lasting token.
+"""The backoff between logins that fail, or whose token etcd soon rejects.
 
 Each login costs etcd about 100 ms of CPU for bcrypt, whether or not the password is correct.
 """

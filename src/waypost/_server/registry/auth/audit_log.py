@@ -161,7 +161,8 @@ class AuditTrail:
         if self._unwritten:
             self._disk.submit(self._changes.append, self._unwritten)
             self._unwritten = []
-            if self._access_log.failure:  # Its next line may be far off, so test for a repair now.
+            # The access log is written rarely, so check now whether it works again.
+            if self._access_log.failure:
                 self._disk.submit(self._access_log.append, [b""])
         if (minute := self._wall_ms() // 60_000) != self._minute:
             self._minute = minute

@@ -26,7 +26,7 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.limits import WATCHED, Limits, Usage
 from waypost._server.registry.auth.principals import Principal, WritingNode, principal_of
-from waypost._server.registry.auth.unread import BUFFERED_BYTES_MAX
+from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Overloaded, Unauthenticated, WaypostError
@@ -326,7 +326,7 @@ class ConnectionTracker:
         client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
         client_info.transport = transport
         if not is_plain:  # TLS transports buffer eight times as much by default.
-            cast("asyncio.WriteTransport", transport).set_write_buffer_limits(BUFFERED_BYTES_MAX)
+            cast("asyncio.WriteTransport", transport).set_write_buffer_limits(WRITE_BUFFER_BYTES)
         return client_info
 
     def tick(self, now_ns: int) -> None:

@@ -27,7 +27,7 @@ STALLED_NS: Final = 2_000_000_000
 
 A working client reads a megabyte in less time, even on a slow link.
 """
-BUFFERED_BYTES_MAX: Final = 64 << 10
+WRITE_BUFFER_BYTES: Final = 64 << 10
 """The size of the write buffer above which a connection counts, as in asyncio's flow control."""
 
 
@@ -89,10 +89,10 @@ def write_to_tls(transport: asyncio.WriteTransport, data: bytes | bytearray) -> 
     A TLS transport passes a whole write to the socket's transport unless that one is already
     paused, and does not report the data that waits there.
     """
-    if len(data) <= BUFFERED_BYTES_MAX:
+    if len(data) <= WRITE_BUFFER_BYTES:
         transport.write(data)
         return
     view = memoryview(data)
-    for start in range(0, len(data), BUFFERED_BYTES_MAX):
+    for start in range(0, len(data), WRITE_BUFFER_BYTES):
         if not transport.is_closing():
-            transport.write(view[start : start + BUFFERED_BYTES_MAX])
+            transport.write(view[start : start + WRITE_BUFFER_BYTES])

@@ -23,7 +23,7 @@ WINDOW_NS: Final = 15 * 60 * 1_000_000_000
 The window is long enough for an alert to reach an operator before the problem disappears.
 """
 ELECTIONS_MAX: Final = 5
-"""The tolerated number of leader changes per window. It allows a restart of five nodes."""
+"""The tolerated number of leader changes per window. It allows a rolling restart of five nodes."""
 EXPIRED_MIN: Final = 20
 """The tolerated number of expired leases per window in a small registry, where crashes are rare."""
 EXPIRED_SHARE: Final = 10
@@ -61,7 +61,7 @@ class RecentIncrease:
 
 
 class Monitor:
-    """Adds its findings to the problems of a node."""
+    """Checks a node periodically, and adds the results to the node's problems."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -81,7 +81,7 @@ class Monitor:
     def _check_claims(self) -> Iterator[NodeProblem]:
         """Report a client that has seen a revision which the cluster has not reached.
 
-        A client's word must not stop the registry, so this is only a warning.
+        Clients are not trusted, so this is only a warning.
         """
         node, now_ns = self._node, self._node.clock()
         revision, at_ns = node.claimed_revision

@@ -75,8 +75,8 @@ class SharedResponses:
         """Return a value that is at least as recent as ``version()`` is now.
 
         ``build`` returns a new value and its size in bytes, including the size of its key. Values
-        with the same ``lane`` are built one after another. Thousands of distinct queries for one
-        subject thus neither hold thousands of partial responses nor delay other subjects.
+        with the same ``lane``, such as a service name, are built one at a time. Thousands of
+        distinct queries for one service therefore use little memory and do not delay other lanes.
         """
         needed, builds = version(), self._builds
         while (value := self.find(key, *needed)) is None:

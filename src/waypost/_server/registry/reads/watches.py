@@ -20,7 +20,7 @@ catalog's revision.
 
 import asyncio
 from collections import ChainMap
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.chunking import Steps, at_once
 from waypost.model import Change, ServiceName
 
 ALL: Final = ""
@@ -126,17 +127,10 @@ class _Barrier:
         self.done = done
 
 
-def _run_at_once(steps: Iterator[None]) -> None:
-    for _ in steps:
-        pass
-
-
 class Watches:
     """The active watches on this node."""
 
-    def __init__(
-        self, catalog: Catalog, run: Callable[[Iterator[None]], None] = _run_at_once
-    ) -> None:
+    def __init__(self, catalog: Catalog, run: Callable[[Steps[None]], None] = at_once) -> None:
         """Create an empty set of watches. ``run`` executes rounds, like ``Scheduler.run``."""
         self._catalog = catalog
         self._run = run
@@ -195,7 +189,7 @@ class Watches:
             watcher.is_lagging = True
         self._run(self._resume_all(watchers))
 
-    def _resume_all(self, watchers: list[Watcher]) -> Iterator[None]:
+    def _resume_all(self, watchers: list[Watcher]) -> Steps[None]:
         for watcher in watchers:
             yield
             if self._is_active(watcher) and watcher.is_lagging and not watcher.reader.is_slow:
@@ -242,7 +236,7 @@ class Watches:
                 self._next_round[service] = [batch]
                 self._run(self._rounds(service))
 
-    def _rounds(self, service: str) -> Iterator[None]:
+    def _rounds(self, service: str) -> Steps[None]:
         """Send a service's pending batches to its watchers until none are left."""
         try:
             while batches := self._next_round[service]:
@@ -291,7 +285,7 @@ class Watches:
                 self._send_bookmark(watcher)
         self._run(self._bookmarks())
 
-    def _bookmarks(self) -> Iterator[None]:
+    def _bookmarks(self) -> Steps[None]:
         for service in list(self._by_service):
             for watcher in list(self._by_service.get(service, ())):
                 yield

@@ -8,7 +8,8 @@ instance. A pause that was not needed therefore costs little.
 Eviction of a silent provider is paused if both of these conditions hold:
 
 - At least ``TOGETHER_MIN`` providers, of any services, fell silent within one lease of each other.
-  Every other identity counts as one provider, so a tenant cannot start a pause for others alone.
+  The providers of each other identity count as one in total, so a single tenant cannot pause the
+  eviction of another tenant's instances.
 - More than ``EVICTIONS_PERCENT`` of the instances of one of the provider's services are silent.
   This is the share that ``catalog.eviction`` considers too large to be a coincidence.
 
@@ -126,10 +127,10 @@ class EvictionPause:
         if (silence := self._silences.get(subject)) is not None:
             self._report(silence, "heard")
 
-    def keeps(self, subject: Subject, *, only_as_last_resort: bool = False) -> bool:
+    def keeps(self, subject: Subject, *, only_if_all_silent: bool = False) -> bool:
         """Decide whether to keep a subject whose lease has ended. Call this again periodically.
 
-        If ``only_as_last_resort`` is true, the subject is kept only while all usable instances of
+        If ``only_if_all_silent`` is true, the subject is kept only while all usable instances of
         its service are silent.
         """
         silence, now_ns = self._silences.get(subject), self._clock()
@@ -139,8 +140,8 @@ class EvictionPause:
             self._count(silence, -1)
             silence.instances = instances
             self._count(silence, 1)
-        is_needed = self._is_all_silent if only_as_last_resort else self._is_much_silent
-        if (silence.is_kept or self._has_company(silence)) and any(
+        is_needed = self._is_all_silent if only_if_all_silent else self._exceeds_silent_share
+        if (silence.is_kept or self._are_enough_silent(silence)) and any(
             map(is_needed, {service for service, _ in instances})
         ):
             silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
@@ -193,7 +194,7 @@ class EvictionPause:
 
     # The conditions
 
-    def _has_company(self, silence: _Silence) -> bool:
+    def _are_enough_silent(self, silence: _Silence) -> bool:
         """Return True if enough providers fell silent within one lease of this one."""
         own, others = 0, set[str]()
         for second, owners in self._by_second.items():
@@ -207,7 +208,7 @@ class EvictionPause:
                         return True
         return False
 
-    def _is_much_silent(self, service: ServiceName) -> bool:
+    def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())
         return 100 * len(self._by_service[service]) > EVICTIONS_PERCENT * size
 

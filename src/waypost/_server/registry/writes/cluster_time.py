@@ -2,8 +2,8 @@
 
 Tokens and invites expire in cluster time. It starts out as Unix time, never decreases, and advances
 with the monotonic clock of every running node. A leader change therefore loses no time, and a jump
-of a wall clock has no effect. A node that starts takes the time from a running peer. Only if there
-is none does the first leader use its wall clock, to measure the time since the latest entry.
+of a wall clock has no effect. A node that starts takes the time from a running peer. If all nodes
+were down, the first leader uses its wall clock to measure the time since the latest entry.
 
 Session leases do not use cluster time, so an outage does not expire them.
 """

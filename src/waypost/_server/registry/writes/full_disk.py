@@ -2,7 +2,7 @@
 
 A disk counts as full when the next log segment cannot be allocated. At that point, up to half of
 the current segment is still free. This reserve is spent only on writes that keep the registered
-instances truthful, so that consumers do not keep calling a provider that has crashed or left. These
+instances accurate, so that consumers do not keep calling a provider that has crashed or left. These
 writes go through the log as usual, so every API and every watch sees them.
 """
 

@@ -2,8 +2,8 @@
 
 A write waits for the previous batch and then for its own sync, so a timeout that suits healthy
 disks would fail every write on slow ones. Longer timeouts for everyone would instead delay the
-errors that make clients fail over. The timeouts therefore run more slowly only while no entry is
-being applied because the log is waiting for a disk.
+errors that make clients fail over. The timeouts are therefore extended only while the log makes no
+progress because it is waiting for a disk.
 """
 
 from typing import Final
