@@ -19,6 +19,7 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
+from waypost._protocol.versions import V3
 from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
@@ -32,8 +33,6 @@ WHY_SESSION_ENDED = "session ended"
 WHY_LEASE_EXPIRED = "lease expired"
 WHY_SWEPT = "lease expired; eviction was rate-limited"
 WHY_PAUSED = "lease expired; eviction is paused"
-_WHY_SUSPECT = ("", WHY_CONNECTION_LOST, WHY_PAUSED)
-"""The reasons that only explain why an instance is suspect, and say nothing about its health."""
 
 
 def attach(catalog: Catalog, command: Attach) -> Outcome:
@@ -115,8 +114,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         for record in records[:granted]:
             _evict(catalog, service, record, reason)
         for record in records[granted:]:
-            has_own_reason = record.why not in _WHY_SUSPECT
-            _set_suspect(catalog, record, True, record.why if has_own_reason else reason, "")
+            _set_suspect(catalog, record, True, _own_reason(catalog, record) or reason, "")
         evicted += granted
     _close(catalog, session)
     return evicted
@@ -164,8 +162,14 @@ def _distrust(catalog: Catalog, session: Session, why: str) -> int:
 def _trust(catalog: Catalog, session: Session) -> None:
     for record in catalog.held(session):
         if record.suspect:
-            why = "" if record.why in _WHY_SUSPECT else record.why
-            _set_suspect(catalog, record, False, why, session.id)
+            _set_suspect(catalog, record, False, _own_reason(catalog, record), session.id)
+
+
+def _own_reason(catalog: Catalog, record: Record) -> str:
+    """Return an instance's reason, or "" if it only explains why the instance is suspect."""
+    # Before version 3, only a client can have set WHY_PAUSED, and older nodes keep that text.
+    is_paused = record.why == WHY_PAUSED and catalog.version >= V3
+    return "" if is_paused or record.why == WHY_CONNECTION_LOST else record.why
 
 
 def _set_suspect(
