@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
+import httpx
 import pytest
 from tests.server.api.rest.world import until
 
@@ -163,6 +164,57 @@ async def test_instance_that_is_withdrawn_after_it_expired_is_dropped(
     await withdraw(world, how)
 
     await until(lambda: not world.orders.instances)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("catalog/deregister", {"Node": "127.0.0.1", "ServiceID": "o-1"}),
+        ("catalog/deregister", {"Node": "127.0.0.1"}),
+        ("agent/service/deregister/o-1?node=127.0.0.1", None),
+        ("agent/service/maintenance/o-1?enable=true&node=127.0.0.1", None),
+        ("agent/maintenance?enable=true&node=127.0.0.1", None),
+        ("txn", [{"Service": {"Verb": "delete", "Node": "127.0.0.1", "Service": {"ID": "o-1"}}}]),
+        ("txn", [{"Node": {"Verb": "delete", "Node": {"Node": "127.0.0.1"}}}]),
+    ],
+)
+async def test_consul_api_withdraws_an_expired_instance(
+    world: World, path: str, body: object
+) -> None:
+    await world.expire()
+    assert world.orders.pick().id == "o-1"
+
+    async with httpx.AsyncClient(verify=False) as http:
+        await http.put(f"http://{await world.registry.open_http()}/v1/{path}", json=body)
+
+    await until(lambda: not world.orders.instances)
+
+
+async def test_nacos_api_withdraws_an_expired_instance_that_is_disabled(world: World) -> None:
+    host = {"serviceName": "stock", "ip": "127.0.0.1", "port": str(world.port)}
+    stock = world.consumer.service("stock")
+    async with httpx.AsyncClient(verify=False) as http:
+        url = f"http://{await world.registry.open_http()}/nacos/v1/ns/instance"
+        (await http.post(url, params=host)).raise_for_status()
+        await until(lambda: bool(stock.records))
+        await world.registry.clock.advance(31)
+        await until(lambda: not stock.records)
+        assert stock.instances
+
+        await http.put(url, params={**host, "enabled": "false"})
+
+    await until(lambda: not stock.instances)
+
+
+async def test_consul_api_does_not_remove_an_id_that_moved_to_another_node(world: World) -> None:
+    await world.expire()
+    await world.operator.register("orders", host="127.0.0.2", port=world.port, id="o-1")
+
+    async with httpx.AsyncClient(verify=False) as http:
+        url = f"http://{await world.registry.open_http()}/v1/catalog/deregister"
+        await http.put(url, json={"Node": "127.0.0.1", "ServiceID": "o-1"})
+
+    assert len(await world.registry.instances("orders", "any")) == 1
 
 
 @pytest.mark.parametrize("how", ["drain", "deregister", "reuse"])

@@ -429,7 +429,7 @@ async def register_service(call: Call) -> BufferedResponse:
 async def deregister_service(call: Call) -> BufferedResponse:
     """Remove a service and its checks from the node."""
     agent = Agent(call)
-    record = await _require_record(agent, call.rest)
+    record = await _require_record(call, is_leaving=True)
     instance = record.instance
     commands: list[Command] = [Deregister(instance.service, instance.id)]
     if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
@@ -443,7 +443,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     is_on, reason = _enable(call, "service")
     if not call.rest:
         raise ConsulError(400, "Missing service ID")
-    record = await _require_record(Agent(call), call.rest)
+    record = await _require_record(call, is_leaving=is_on)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
     if is_on:
@@ -471,6 +471,7 @@ async def node_maintenance(call: Call) -> BufferedResponse:
             id=NODE_MAINTENANCE, name="Node Maintenance Mode", kind="manual", notes=reason
         )
         await call.write([PutCheck("", "", agent.node, check, "critical")])
+        await call.withdraw(agent.node)
     elif any(
         state.check.id == NODE_MAINTENANCE
         for state in call.reads.catalog.checks.of_node(agent.node)
@@ -479,9 +480,15 @@ async def node_maintenance(call: Call) -> BufferedResponse:
     return BufferedResponse.of()
 
 
-async def _require_record(agent: Agent, service_id: str) -> Record:
-    """Return the instance with this service id on the node, or raise a 404 error."""
+async def _require_record(call: Call, *, is_leaving: bool) -> Record:
+    """Return the instance whose service id is in the path, or raise a 404 error.
+
+    If ``is_leaving`` is true, an expired instance with that id is withdrawn first.
+    """
+    agent, service_id = Agent(call), call.rest
     record = await agent.find_latest(service_id)
+    if is_leaving and service_id:
+        await call.withdraw(agent.node, service_id)
     if record is None:
         raise ConsulError(
             404,

@@ -21,6 +21,7 @@ from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView
 from waypost._server.api.consul.errors import ConsulError, NoLeader
 from waypost._server.api.consul.filters import Datum, Test, parse
+from waypost._server.api.consul.names import service_id_of
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import (
@@ -231,6 +232,12 @@ class Call:
                     unwrap(outcome)
         await self.written(done.revision)
         return done.revision
+
+    async def withdraw(self, node: NodeName, service_id: str = "") -> None:
+        """Stop the last-resort calls to an expired service, or to all expired ones on a node."""
+        await self.registry.withdraw_expired(
+            node, lambda instance: service_id in ("", service_id_of(instance))
+        )
 
     async def written(self, revision: Revision) -> None:
         """Wait until this node has applied ``revision``, so that the client can read its write."""

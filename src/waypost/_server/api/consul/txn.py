@@ -335,6 +335,12 @@ async def transact(call: Call) -> BufferedResponse:
     await call.written(revision)
     if done.missed:
         return _conflict(call, _errors(steps, done))
+    for step in steps:
+        if isinstance(step, NodeStep) and step.verb == "delete":
+            await call.withdraw(step.node.node)
+        elif isinstance(step, ServiceStep) and step.verb == "delete":
+            form = step.service
+            await call.withdraw(step.node, form.id or form.name or form.service)
     response = _TxnResponse(_results(call, done), None)
     return call.reply(response, max(index, revision)) if is_reading else call.plain(response)
 

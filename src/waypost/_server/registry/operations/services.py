@@ -44,9 +44,11 @@ from waypost._server.registry.auth.principals import (
     PROTOCOL,
     SOCKET,
     Principal,
+    is_allowed,
     require,
     require_request,
 )
+from waypost._server.registry.chunking import cooperatively, pause
 from waypost._server.registry.diagnostics.node_metrics import metrics_of, metrics_of_services
 from waypost._server.registry.diagnostics.node_reports import missing_services
 from waypost._server.registry.diagnostics.overview import Diagnostics
@@ -80,6 +82,7 @@ from waypost.errors import (
     UnknownSession,
 )
 from waypost.model import Attachment, Health, Instance, Revision, validate_instance
+from waypost.model._limits import ITEMS_MAX
 
 _LEAVING: Final = frozenset((Deregister, Detach))
 
@@ -258,6 +261,25 @@ class NodeRegistry:
         if len(commands) == 2:
             self._node.sessions.ended(lease)
         return done.revision
+
+    async def withdraw_expired(self, node: str, is_meant: Callable[[Instance], bool]) -> None:
+        """Stop consumers from calling expired instances on a node as a last resort.
+
+        Instances that the current principal may not deregister are skipped.
+        """
+        if not self._node.expired_instances:
+            return
+        await pause()  # A transaction can search the table many times.
+        commands: list[Command] = []
+        async for record in cooperatively(self._node.expired_instances.on_node(node)):
+            instance = record.instance
+            # The id may have been registered again, on another node. That instance must stay.
+            is_back = instance.id in (self._node.catalog.service(instance.service) or ())
+            command = Deregister(instance.service, instance.id, instance.incarnation)
+            if not is_back and is_meant(instance) and is_allowed(command):
+                commands.append(command)
+        for start in range(0, len(commands), ITEMS_MAX):
+            await self.write(commands[start : start + ITEMS_MAX])
 
     async def set_health(
         self, service: str, instance_id: str, health: Health, why: str = "", incarnation: int = 0

@@ -13,7 +13,7 @@ instance simply does not list it.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -36,6 +36,7 @@ _OVERHEAD_BYTES: Final = 600
 class _Expired(msgspec.Struct):
     row: Row
     address: tuple[str, int]
+    node: str
     session: str
     owner: str
     revision: Revision
@@ -101,6 +102,11 @@ class ExpiredInstances:
         listed = self._by_service.get(service, {}).values()
         return revision, [unpack(each.row) for each in listed if each.revision <= revision]
 
+    def on_node(self, node: str) -> Iterator[Record]:
+        """Yield the expired instances on a node, which is their host if they name none."""
+        rows = [each.row for each in self._oldest_first.values() if each.node == node]
+        return map(unpack, rows)
+
     async def _search_history(self) -> None:
         """Forget the instances whose id or address was registered since they were last healthy."""
         catalog = self._catalog()
@@ -146,6 +152,7 @@ class ExpiredInstances:
         expired = _Expired(
             row=pack(record),
             address=(instance.host, instance.port),
+            node=instance.node or instance.host,
             session=record.session,
             owner=owner,
             revision=catalog.revision,
