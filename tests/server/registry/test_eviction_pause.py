@@ -21,6 +21,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.registry.sessions.eviction_pause import PAUSE_NS
 from waypost._server.registry.sessions.liveness import Liveness
+from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost.model import Instance, resolvable
 
 S = 1_000_000_000
@@ -68,7 +69,9 @@ class Cluster:
         return SimpleNamespace(
             name=name,
             catalog=self.catalog,
-            writes=SimpleNamespace(offer=offer, leads=name == "a", leader_nid=1),
+            writes=SimpleNamespace(
+                offer=offer, leads=name == "a", leader_nid=1, cluster_clock=ClusterClock(lambda: 0)
+            ),
             is_cut_off=False,
             now_ns=lambda: self.now_ns,
             last_contact_ns=lambda other: 0 if other in self.lost else self.now_ns,
