@@ -10,9 +10,18 @@ from tests.server.cluster.nodes import scenario
 from tests.server.cluster.test_old_directories import SAMPLES
 
 from waypost._protocol import commands
-from waypost._protocol.commands import FireEvent, RaiseVersion, commands_of, encode_part
+from waypost._protocol.commands import (
+    FireEvent,
+    LogBatch,
+    RaiseVersion,
+    SetAccess,
+    commands_of,
+    encode_part,
+)
 from waypost._protocol.versions import NEWEST, V1
 from waypost._protocol.wire import ClusterRequest
+from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.state import Catalog
 from waypost._server.cluster import bootstrap
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.cluster.startup import NodeConfig, open_node
@@ -92,6 +101,14 @@ async def test_version_is_not_raised_while_a_member_is_down(
         with pytest.raises(Rejected, match="while c cannot be reached"):
             await world.request("upgrade")
         assert node.catalog.version == V1
+
+
+def test_initial_version_is_accepted_after_a_peer_has_enabled_authentication() -> None:
+    catalog = Catalog(version=V1)
+
+    apply_entry(catalog, 1, LogBatch(1, [[SetAccess(True, is_first=True)], [RaiseVersion(NEWEST)]]))
+
+    assert (catalog.mode, catalog.version) == ("enforced", NEWEST)
 
 
 def test_unsupported_version_cannot_be_decoded() -> None:

@@ -10,6 +10,7 @@ from waypost._protocol.commands import (
     Expire,
     ExpireCredentials,
     PutIdentity,
+    RaiseVersion,
     ReapCheck,
     Refused,
     ReportCheck,
@@ -24,7 +25,7 @@ from waypost.errors import Denied
 from waypost.model import Revision
 
 _INTERNAL_COMMANDS: Final = frozenset(
-    (Suspect, Expire, Sweep, ReportSilence, ReapCheck, ReportCheck, ExpireCredentials)
+    (Suspect, Expire, Sweep, ReportSilence, ReapCheck, ReportCheck, ExpireCredentials, RaiseVersion)
 )
 """The commands that nodes issue internally, without an identity."""
 _ADMIN_COMMANDS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))
