@@ -9,7 +9,7 @@ from hashlib import blake2b
 from simulator.checkers.watch_order import WatchEvent
 from simulator.violation import Violation
 from waypost._consensus.core.contract import Index, Nid
-from waypost._protocol.commands import IDENTITY_CHANGED, Origin, Outcome, Refused
+from waypost._protocol.commands import Origin, Outcome, Refused
 from waypost._server.catalog.state import Applied
 from waypost.errors import TooOld
 from waypost.model import Change, ChangeKind, Health
@@ -58,7 +58,7 @@ class Effects:
         for place, origin in enumerate(origins):
             if origin is None or place in applied.repeated:
                 continue
-            if not any(_was_not_run(outcome) for outcome in applied.outcomes[place]):
+            if not any(_is_too_old(outcome) for outcome in applied.outcomes[place]):
                 self.once.append((origin.client, origin.seq, index))
 
     def state(self, nid: Nid, index: Index, data: bytes) -> None:
@@ -71,6 +71,6 @@ class Effects:
             )
 
 
-def _was_not_run(outcome: Outcome) -> bool:
-    """Return True if a write was retried too late, or after its identity was revoked."""
-    return isinstance(outcome, Refused) and outcome.code in (TooOld.code, IDENTITY_CHANGED)
+def _is_too_old(outcome: Outcome) -> bool:
+    """Return True if a write was retried so late that its outcome is no longer known."""
+    return isinstance(outcome, Refused) and outcome.code == TooOld.code

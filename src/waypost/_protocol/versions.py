@@ -28,7 +28,8 @@ Its rules are:
 - In a secured registry, a claimed incarnation does not raise the shared counter. Raising the
   cluster to this version repairs a counter that an earlier claim exhausted.
 - The outcomes that are saved to deduplicate writes expire (see ``deduplication.EXPIRY_MS``). They
-  are also bounded in bytes, evicted fairly, and removed when their identity is revoked.
+  are also bounded in bytes, evicted fairly, and removed when their identity is revoked. The
+  sequence numbers of its writes stay until they expire, so that a retry takes no effect.
 - Nodes write ``ReportSilence`` commands, and pause eviction while many providers are silent.
 - Quotas also count nodes, the catalog operations of transactions, the output of checks, the ids of
   sessions, and keys by their size in UTF-8.

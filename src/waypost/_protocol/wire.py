@@ -36,6 +36,11 @@ WRITES_PER_CLIENT: Final = 16
 The limit bounds the server's memory use per client. A client must not retry an older write, because
 the server could no longer recognize it as a duplicate.
 """
+RESEND_MAX_S: Final = 300
+"""How long a client may resend a write. The registry deduplicates it for at least twice as long.
+
+Five minutes outlast any failover, and keep the registry's memory for short-lived clients small.
+"""
 
 # Frames sent by clients
 HELLO: Final = 1

@@ -311,8 +311,29 @@ def test_saved_outcomes_are_removed_with_their_identity() -> None:
 
     send(catalog, "ann/c", 2, RevokeIdentity("pay"))
 
-    assert [client for client, _ in catalog.origins.windows()] == ["ann/c"]
     assert not list(catalog.origins.bulk())
+    for period in (1, 2):
+        write_at(catalog, period * EXPIRY_MS, "ann/c", 2 + period)
+    assert [client for client, _ in catalog.origins.windows()] == ["ann/c"]
+
+
+def test_retry_has_no_effect_after_its_identity_is_created_again() -> None:
+    catalog = Catalog()
+    allow = PutIdentity("pay", Grants(register=("orders",)), b"hash")
+
+    def register() -> None:
+        pay = ActFor("pay", catalog.identities.by_name["pay"].generation)
+        send(catalog, "pay/c", 1, pay, Register(instance("i-1")))
+
+    send(catalog, "ann/c", 1, allow)
+    register()
+    assert catalog.service("orders")
+    send(catalog, "ann/c", 2, RevokeIdentity("pay"))
+    send(catalog, "ann/c", 3, allow)
+
+    register()
+
+    assert not catalog.service("orders")
 
 
 def test_huge_refusals_of_an_older_release_fit_in_a_snapshot_until_the_upgrade() -> None:

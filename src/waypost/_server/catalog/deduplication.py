@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from waypost._protocol.commands import ActFor, LogBatch, Origin, Outcome, Part, Refused, commands_of
-from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
 from waypost.model._limits import MESSAGE_CHARS_MAX
@@ -40,11 +40,11 @@ CLIENTS_MAX: Final = 65_536
 
 The limit bounds memory use and the size of snapshots.
 """
-EXPIRY_MS: Final = 600_000
+EXPIRY_MS: Final = 2 * RESEND_MAX_S * 1000
 """The minimum time for which a window outlives its client's last write, in cluster time.
 
 Windows expire whenever the time passes a multiple of this value, so they last up to twice as long.
-Clients stop retrying a write after seconds, which leaves a wide margin.
+Clients stop resending a write after ``RESEND_MAX_S``, which leaves as long again for it to arrive.
 """
 BULK_MAX: Final = 1 << 20
 """The maximum total number of outcomes that are saved for multi-command writes.
@@ -213,11 +213,13 @@ class Origins:
         """Restore the outcomes of a multi-command write from a snapshot."""
         self._put_bulk(client, seq, len(outcomes), _encode(outcomes))
 
-    def forget(self, identity: str) -> None:
-        """Remove everything that is saved for the clients of an identity."""
+    def drop_outcomes(self, identity: str) -> None:
+        """Remove the refusals and multi-command outcomes of an identity's clients.
+
+        Their windows stay until they expire. The identity may be created again in the meantime, and
+        a retry must not take effect a second time.
+        """
         prefix = f"{identity}/"
-        for client in [client for client in self._windows if client.startswith(prefix)]:
-            del self._windows[client]
         for write in [write for write in self._bulk if write[0].startswith(prefix)]:
             self._drop_bulk(write)
 

@@ -112,7 +112,7 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
         return refused
     table.drop(name)
     if catalog.version >= V3:
-        catalog.origins.forget(name)
+        catalog.origins.drop_outcomes(name)
     _changed(catalog)
     before = catalog.services.instance_count
     for kind, thing_id in catalog.owners.release_all(name):
