@@ -17,7 +17,7 @@ from tests.client.scripted import (
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused
-from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import Overloaded, ProtocolViolation, TimedOut, Unavailable, UnknownInstance
 
 
@@ -225,3 +225,17 @@ async def test_a_write_is_not_forgotten_between_the_end_of_its_time_and_the_verd
             loop.call_at(at, refused_ones_are_due)
             with pytest.raises(TimedOut, match="may still be applied"):
                 await writing.write(Deregister("orders", "o1"), at - loop.time())
+
+
+async def test_write_is_not_resent_once_the_registry_may_have_forgotten_it() -> None:
+    async with scenario() as (registry, here, _):
+
+        def lose_response_for_long(peer: Peer, frame_id: int) -> None:
+            (batch,) = registry._writes._window.in_flight
+            batch.sent_at -= RESEND_MAX_S + 1
+            peer.fault(frame_id, TimedOut.code, "The leader did not respond.")
+
+        here.responders[wire.WRITE] = once(lose_response_for_long)
+
+        with pytest.raises(TimedOut, match=f"within {RESEND_MAX_S} s"):
+            await registry.deregister("orders", "o1")

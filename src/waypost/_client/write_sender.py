@@ -2,7 +2,8 @@
 
 Commands from one event loop iteration are batched into one frame. A batch is resent with backoff
 after a temporary error, and on the next connection after a disconnect. Retries stop when a response
-or a permanent error arrives, or when all callers have stopped waiting.
+or a permanent error arrives, when all callers have stopped waiting, or when the batch is so old
+that the registry might no longer recognize it as a duplicate.
 
 Nothing is sent before ``open``, because a write that refers to a session fails unless the session
 is attached.
@@ -19,7 +20,7 @@ from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Outcome
-from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import (
     Invalid,
     Overloaded,
@@ -33,6 +34,9 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 _HEAD_BYTES: Final = 16
 """The number of bytes reserved for the frame header and array header in a batch."""
+_UNKNOWN_OUTCOME: Final = (
+    "The write may still be applied, so check the current state before retrying."
+)
 _T = TypeVar("_T")
 
 
@@ -43,7 +47,7 @@ class WriteBatch(Generic[_T]):
     connection. The registry applies it once and replays the original response.
     """
 
-    __slots__ = ("body", "id", "is_doubtful", "number", "tags")
+    __slots__ = ("body", "id", "is_doubtful", "number", "sent_at", "tags")
 
     def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
         self.number = number
@@ -53,6 +57,8 @@ class WriteBatch(Generic[_T]):
         self.tags = tags
         self.is_doubtful = False
         """Whether the registry may already have applied the batch."""
+        self.sent_at = 0.0
+        """The event loop's time when the batch was first sent."""
 
 
 class WriteWindow(Generic[_T]):
@@ -227,7 +233,7 @@ class WriteSender:
         self._is_open = True
         self._window.forget(_is_pending)
         for batch in self._window.in_flight:
-            self._send_batch(batch)
+            self._resend(batch)
         self._flush()
 
     def disconnected(self) -> None:
@@ -253,6 +259,7 @@ class WriteSender:
         self._is_flush_due = False
         if self._is_open:
             for batch in self._window.take():
+                batch.sent_at = self._loop.time()
                 self._send_batch(batch)
 
     def _send_batch(self, batch: _Batch) -> None:
@@ -293,14 +300,17 @@ class WriteSender:
             self._shut()  # Stop sending until the session is attached again.
             self.on_unattached()
         elif not error.retryable:
-            self._done(batch)
-            for future in batch.tags:
-                if not future.done():
-                    future.set_exception(error)
+            self._give_up(batch, error)
         else:
             batch.is_doubtful = batch.is_doubtful or isinstance(error, TimedOut)
             self._refused[batch.id] = batch
             self.retry.later(error)
+
+    def _give_up(self, batch: _Batch, error: WaypostError) -> None:
+        self._done(batch)
+        for future in batch.tags:
+            if not future.done():
+                future.set_exception(error)
 
     def _done(self, batch: _Batch) -> None:
         self._window.completed(batch)
@@ -309,12 +319,19 @@ class WriteSender:
 
     # Retries
 
+    def _resend(self, batch: _Batch) -> None:
+        if batch.is_doubtful and self._loop.time() - batch.sent_at > RESEND_MAX_S:
+            message = f"The registry did not respond within {RESEND_MAX_S} s. {_UNKNOWN_OUTCOME}"
+            self._give_up(batch, TimedOut(message))
+        else:
+            self._send_batch(batch)
+
     def _resend_refused(self) -> None:
         refused, self._refused = self._refused, {}
         self._window.forget(_is_pending)
         for batch in refused.values():
             if self._window.find(batch.id) is batch:
-                self._send_batch(batch)
+                self._resend(batch)
         self._flush()
 
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
@@ -329,9 +346,7 @@ class WriteSender:
             return Overloaded(message, retry_after=error.retry_after)
         if is_undone:
             return (type(error) if isinstance(error, Unavailable) else Unavailable)(message)
-        return TimedOut(
-            f"{message} The write may still be applied, so check the current state before retrying."
-        )
+        return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
 
 
 def _is_pending(future: "asyncio.Future[Written]") -> bool:
