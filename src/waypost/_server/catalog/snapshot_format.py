@@ -51,10 +51,11 @@ is part of the state, so a loaded catalog produces the same future snapshots as 
 The list of each session's instances is not stored, because it can be rebuilt from the records.
 """
 
-from collections.abc import Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Iterator
 from hashlib import blake2b
-from itertools import chain
-from typing import Any, Final
+from itertools import accumulate, chain, islice
+from typing import Any, Final, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -121,6 +122,12 @@ frame therefore indicates corruption.
 """
 _HEADER_BYTES: Final = 8
 """The size of a frame header, which has a 4-byte length and a 4-byte checksum."""
+_ARRAY_HEADERS: Final = tuple(
+    msgspec.msgpack.encode([None] * count).removesuffix(b"\xc0" * count)
+    for count in range(_ROWS_PER_FRAME + 1)
+)
+"""The MessagePack header of an array, indexed by its length. ``0xc0`` is the encoding of None."""
+_Row = TypeVar("_Row")
 
 
 class _SnapshotHead(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
@@ -412,13 +419,14 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
         (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
         (_KeyspaceRows([], rows, []) for rows in _batches(delays)),
         (_KeyspaceRows([], [], rows) for rows in _batches(graves)),
-        map(_Pairs, _batches(chain.from_iterable(keys.chunks()))),
+        map(_Pairs, _split(chain.from_iterable(keys.chunks()), _pair_sizes)),
     )
 
 
 def _session_frames(shards: Iterable[list[Session]]) -> Iterator[_Payload]:
     for shard in shards:
-        rows = (_SessionRow(s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in shard)
+        # A tuple has the same encoding as a ``_SessionRow``, and is faster to build.
+        rows = ((s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in shard)
         yield from map(_Sessions, _batches(rows))
 
 
@@ -432,9 +440,11 @@ def _origin_frames(
 
 def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
     for service in services:
-        orphans = list(service.orphans)
-        for records in _encoded_batches(service.rows.values()):
-            yield _Records(service.name, service.revision, service.bucket, orphans, records)
+        orphans, rows = list(service.orphans), service.rows.values()
+        # Most services fit in one frame, and splitting would cost more than encoding them.
+        fits = 0 < len(rows) <= _ROWS_PER_FRAME and sum(map(len, rows)) <= _BYTES_PER_FRAME
+        for some in (rows,) if fits else _split(rows, _record_sizes):
+            yield _Records(service.name, service.revision, service.bucket, orphans, _array(some))
             orphans = []
 
 
@@ -454,23 +464,50 @@ def _check_frames(
         yield _CheckRevisions(rows)
 
 
-def _batches(rows: Iterable[object], count: int = _ROWS_PER_FRAME) -> Iterator[list[Any]]:
-    """Encode rows, and group them into the contents of frames."""
-    return _encoded_batches(map(_encoder.encode, rows), count)
+def _batches(rows: Iterable[object], count: int = _ROWS_PER_FRAME) -> Iterator[Any]:
+    """Encode rows as the arrays of frames, limiting both the rows and the bytes of each array.
+
+    Rows are encoded one at a time, because their size is unknown and a single one can be large.
+    """
+    encoded = map(_encoder.encode, rows)
+    while True:
+        batch: list[bytes] = []
+        size = 0
+        for row in islice(encoded, count):
+            batch.append(row)
+            size += len(row)
+            if size >= _BYTES_PER_FRAME:
+                break
+        if not batch:
+            return
+        yield _array(batch)
 
 
-def _encoded_batches(rows: Iterable[bytes], count: int = _ROWS_PER_FRAME) -> Iterator[list[Any]]:
-    """Group encoded rows into the contents of frames, limiting both their number and their size."""
-    batch: list[msgspec.Raw] = []
-    size = 0
-    for row in rows:
-        batch.append(msgspec.Raw(row))
-        size += len(row)
-        if size >= _BYTES_PER_FRAME or len(batch) == count:
+def _array(rows: Collection[bytes]) -> Any:
+    """Join encoded rows into a MessagePack array, which is faster than wrapping each in ``Raw``."""
+    return msgspec.Raw(_ARRAY_HEADERS[len(rows)] + b"".join(rows))
+
+
+def _split(
+    rows: Iterable[_Row], sizes_of: Callable[[list[_Row]], Iterable[int]]
+) -> Iterator[list[_Row]]:
+    """Group rows whose sizes are known without encoding them."""
+    left = iter(rows)
+    while batch := list(islice(left, _ROWS_PER_FRAME)):
+        while sum(sizes_of(batch)) > _BYTES_PER_FRAME:
+            end = bisect_left(list(accumulate(sizes_of(batch))), _BYTES_PER_FRAME) + 1
+            yield batch[:end]
+            del batch[:end]
+        if batch:
             yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
+
+
+def _record_sizes(records: list[bytes]) -> Iterable[int]:
+    return map(len, records)
+
+
+def _pair_sizes(pairs: list[Pair]) -> Iterable[int]:
+    return [len(pair.key) + len(pair.value) for pair in pairs]
 
 
 def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
