@@ -16,11 +16,12 @@ from tests.docs.runner import blocks_of
 from tests.server.api.native.test_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.server.api.native.world import opened
 
+from waypost import errors, model
 from waypost._protocol import commands, health_checks, wire
 from waypost._protocol.frames import encode_frame
 from waypost._server.api.native import connection, handler
 from waypost._server.catalog import deduplication
-from waypost.model import _limits, errors, model
+from waypost.model import _limits
 from waypost.testing._registry import TemporaryRegistry
 
 PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
