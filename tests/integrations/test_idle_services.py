@@ -15,7 +15,8 @@ from waypost._client.blocking import current_core
 from waypost._client.core import SWEEP_S, ClientCore
 from waypost._client.service import EMPTY_IDLE_S, IDLE_S
 from waypost._client.thread import client_loop_of
-from waypost.integrations._outbound import instance_pools
+from waypost.balance import pool
+from waypost.integrations._outbound import balanced_call, instance_pools
 from waypost.testing import TemporaryRegistry, registry
 
 
@@ -121,11 +122,15 @@ async def test_integration_frees_an_idle_service_and_finds_it_again(
     name: str, server: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(instance_pools, "SWEEP_S", 0)
+    # Treat every call as fast, so that the second one takes the path that records no outcome.
+    monkeypatch.setattr(pool, "KNOWN_S", 60)
+    monkeypatch.setattr(balanced_call, "KNOWN_S", 60)
     async with replicas() as there, waypost.connect(server.address, cache_dir=None) as client:
         await client.register("orders", port=there.ports[0])
         balancer = waypost.Balancer(client)
         async with caller(name, balancer) as call:
-            await call("GET", "http://orders/")
+            for _ in range(2):
+                await call("GET", "http://orders/")
             first = weakref.ref(balancer._router.routes["orders"].service)
 
             idle(current_core(client), IDLE_S)

@@ -175,7 +175,8 @@ class LiveService:
         """The objects, such as an application's handles, that prevent the release."""
         self.idle_s = 0.0
         """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
-        self._in_flight = 0
+        self.in_flight = 0
+        """The number of calls in flight, including those to instances that have been removed."""
         self.policy: PolicyName = policy
         self.pool = Pool(
             policy, random=random, clock=clock_ns, service=live_view.service, zone=near, panic=panic
@@ -212,7 +213,7 @@ class LiveService:
                     partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
         endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
-        self._in_flight += 1
+        self.in_flight += 1
         return StartedCall(self, endpoint, self._clock_ns())
 
     def end(self, started: "StartedCall", ok: bool | None) -> int:
@@ -223,7 +224,7 @@ class LiveService:
         endpoint, now_ns = started.endpoint, self._clock_ns()
         elapsed_ns = now_ns - started.began_ns
         with self._lock:
-            self._in_flight -= 1
+            self.in_flight -= 1
             if ok is None:
                 self.pool.abandon(endpoint, elapsed_ns)
             else:
@@ -236,7 +237,7 @@ class LiveService:
     def release(self, started: "StartedCall") -> None:
         """Stop tracking a call without recording its duration. This is used for streaming calls."""
         with self._lock:
-            self._in_flight -= 1
+            self.in_flight -= 1
             self.pool.abandon(started.endpoint)
 
     def unsubscribe_if_idle(self, elapsed_s: float) -> bool:
@@ -244,7 +245,7 @@ class LiveService:
 
         Return True if the service was released.
         """
-        self.idle_s = 0.0 if self.holders or self._in_flight else self.idle_s + elapsed_s
+        self.idle_s = 0.0 if self.holders or self.in_flight else self.idle_s + elapsed_s
         if self.idle_s > (IDLE_S if self.records or self.pool.endpoints else EMPTY_IDLE_S):
             self.is_released = True
             self.live_view.on_weights.remove(self._weigh)

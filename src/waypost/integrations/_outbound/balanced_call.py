@@ -189,8 +189,9 @@ class BalancedCall(ABC, Generic[_R]):
             is_news = now_s > endpoint.known_until_s or now_s - self._began_s > KNOWN_S
             if is_news or self._report is not None:
                 self.end(started, True)
-            else:
+            else:  # This is an inlined ``LiveService.release``.
                 endpoint.in_flight -= 1
+                started.service.in_flight -= 1
             return None
         self.end(started, False, str(status))
         return self.another("server_error")
