@@ -1,4 +1,4 @@
-"""Function caches whose keys come from clients, such as service names and addresses.
+"""Caches whose keys come from clients, such as service names and addresses.
 
 These caches are sized for the largest catalogs. In a small registry whose names keep changing, they
 would fill for days with the results for instances that are gone, so each node trims them.
@@ -7,6 +7,8 @@ would fill for days with the results for instances that are gone, so each node t
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeVar, cast
+
+from waypost.model._caches import VALIDATION_CACHES
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _caches: list[Any] = []
@@ -28,3 +30,6 @@ def trim_name_caches(entries_max: int) -> None:
     for cached in _caches:
         if cached.cache_info().currsize > entries_max:
             cached.cache_clear()
+    for values in VALIDATION_CACHES:
+        if len(values) > entries_max:
+            values.clear()

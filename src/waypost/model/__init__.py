@@ -20,6 +20,7 @@ from typing import Literal, NewType
 import msgspec
 
 from waypost.errors import Invalid
+from waypost.model._caches import valid_hosts, valid_keys, valid_services, valid_texts
 from waypost.model._limits import (
     HOST_CHARS_MAX,
     ID_CHARS_MAX,
@@ -129,9 +130,6 @@ _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 _match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
 
-# Cache the values that have passed validation. Many instances share the same values, and a cache
-# lookup is four times faster than validating a value again.
-_valid_services: dict[str, ServiceName] = {}
 _CACHED_NAMES = 4_096
 """The maximum number of entries in a validation cache.
 
@@ -142,9 +140,6 @@ _CACHED_NAME_CHARS = 256
 
 Longer names are not cached, because they would use too much memory.
 """
-_valid_hosts: set[str] = set()
-_valid_texts: set[str] = {""}
-_valid_keys: set[str] = set()
 
 
 class Instance(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -320,7 +315,7 @@ def resolvable(records: Iterable[Record]) -> list[Record]:
 
 def validate_service(name: str) -> ServiceName:
     """Return the canonical form of a service name, or raise ``Invalid`` if it is malformed."""
-    service = _valid_services.get(name)
+    service = valid_services.get(name)
     if service is not None:
         return service
     if _CONTROL.search(name) or not name.strip(" "):
@@ -332,9 +327,9 @@ def validate_service(name: str) -> ServiceName:
     # Convert to lowercase first, because that turns the Kelvin sign into the letter "k".
     service = written_name(name.lower())
     if len(name) <= _CACHED_NAME_CHARS:
-        if len(_valid_services) >= _CACHED_NAMES:
-            _valid_services.clear()
-        _valid_services[name] = service
+        if len(valid_services) >= _CACHED_NAMES:
+            valid_services.clear()
+        valid_services[name] = service
     return service
 
 
@@ -372,7 +367,7 @@ def validate_instance_id(instance_id: str) -> None:
 
 def validate_host(host: str) -> None:
     """Raise ``Invalid`` unless the text is a host name or an IP address."""
-    if host in _valid_hosts:
+    if host in valid_hosts:
         return
     address, _, port = host.rpartition(":")
     if "://" in host:
@@ -387,7 +382,7 @@ def validate_host(host: str) -> None:
             f"without a port and with at most {HOST_CHARS_MAX} characters."
         )
     else:
-        _remember(_valid_hosts, host)
+        _remember(valid_hosts, host)
         return
     raise Invalid(f"The host {_quoted(host)} {problem}", field="host")
 
@@ -408,7 +403,7 @@ def validate_instance(instance: Instance) -> Instance:
     Raises:
         Invalid: A field is malformed or exceeds its limit.
     """
-    service = _valid_services.get(instance.service) or validate_service(instance.service)
+    service = valid_services.get(instance.service) or validate_service(instance.service)
     if service != instance.service:
         name = written_name(instance.service)
         instance = msgspec.structs.replace(
@@ -428,7 +423,7 @@ def validate_instance(instance: Instance) -> Instance:
         )
     if _match_id(instance.id) is None:
         validate_instance_id(instance.id)
-    if instance.host not in _valid_hosts:
+    if instance.host not in valid_hosts:
         validate_host(instance.host)
     if not 1 <= instance.port <= 65_535:
         raise Invalid(
@@ -443,9 +438,9 @@ def validate_instance(instance: Instance) -> Instance:
             "instance, or omit the weight if it is unknown.",
             field="weight",
         )
-    if instance.zone not in _valid_texts:
+    if instance.zone not in valid_texts:
         _validate_text("zone", instance.zone)
-    if instance.version not in _valid_texts:
+    if instance.version not in valid_texts:
         _validate_text("version", instance.version)
     if instance.tags:
         _validate_tags(instance.tags)
@@ -453,7 +448,7 @@ def validate_instance(instance: Instance) -> Instance:
         _validate_meta(instance.meta)
     if instance.ports:
         _validate_ports(instance.ports)
-    if instance.node not in _valid_texts:
+    if instance.node not in valid_texts:
         _validate_text("node", instance.node)
     if not 0 <= instance.incarnation <= NUMBER_MAX:
         raise Invalid(
@@ -512,7 +507,7 @@ def _validate_text(field: str, text: str) -> None:
             "characters.",
             field=field,
         )
-    _remember(_valid_texts, text)
+    _remember(valid_texts, text)
 
 
 def _validate_tags(tags: tuple[str, ...]) -> None:
@@ -535,7 +530,7 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
             field="meta",
         )
     for key, value in meta.items():
-        if key not in _valid_keys:
+        if key not in valid_keys:
             _validate_meta_key(key)
         limit = NOTES_CHARS_MAX if key == NOTES_KEY else META_VALUE_CHARS_MAX
         if len(value) > limit:
@@ -549,7 +544,7 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
 def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
     size = 0
     for key, value in meta.items():
-        if key not in _valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
+        if key not in valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
             _validate_meta_key(key)
         size += len(key) + len(value)
     if size > NACOS_META_CHARS_MAX:
@@ -567,7 +562,7 @@ def _validate_meta_key(key: str) -> None:
             "characters.",
             field="meta",
         )
-    _remember(_valid_keys, key)
+    _remember(valid_keys, key)
 
 
 def _validate_ports(ports: Mapping[str, int]) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import sys
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,7 +15,6 @@ from benchmarks.soak import rounds
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol import name_caches
-from waypost._server.api.agents import directory
 from waypost._server.api.dns import replies
 from waypost._server.api.nacos import catalog_view as nacos_view
 from waypost._server.catalog.deduplication import EXPIRY_MS
@@ -48,7 +48,7 @@ def attributes(owner: object) -> Iterator[tuple[str, object]]:
 
 
 def sizes(root: object) -> Counter[str]:
-    """Count the items of all containers that ``root`` refers to, by owning attribute."""
+    """Count the items of all containers in ``root`` and in modules, by owning attribute."""
     counts, seen, queue = Counter[str](), set[int](), deque([("", root)])
     while queue:
         path, value = queue.popleft()
@@ -64,6 +64,10 @@ def sizes(root: object) -> Counter[str]:
         else:
             queue.extend((path, each) for each in gc.get_referents(value))
     counts["name caches"] = sum(each.cache_info().currsize for each in name_caches._caches)
+    for module in [each for name, each in sys.modules.items() if name.startswith("waypost")]:
+        for name, value in vars(module).items():
+            if isinstance(value, dict | list | set | deque) and not name.startswith("__"):
+                counts[f"{module.__name__}.{name}"] = len(value)
     return counts
 
 
@@ -87,7 +91,6 @@ async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatc
         (rounds, "REPLICAS", 1),
         (keys, "GRAVES_MAX", 2),
         (keys, "_FORGOTTEN_SHARE", 2),
-        (directory, "DELETED_MAX", 2),
         (observers, "_SPARE_NAMES", 0),
         (replies, "CACHE_S", 0),
         (shared, "RETAINED_S", 0),

@@ -141,8 +141,9 @@ class AgentDirectory:
             self._fill(self._by_service[service][key], described)
             self._compared[service] = revisions
         for key, described in found.items():
-            if not described and key in self._by_service.get(service, ()):
-                self._retire(key)
+            if not described and (listing := self._by_service.get(service, {}).get(key)):
+                # Clients never saw an unpublished entry, so its removal need not be reported.
+                (self._retire if listing.published_ms else self._discard)(key)
 
     def _fill(self, listing: Listing, described: list[tuple[Record, str]]) -> None:
         usable = {record.instance.id for record in resolvable(each for each, _ in described)}
@@ -177,13 +178,16 @@ class AgentDirectory:
         """
         self._deleted[key] = None
         if len(self._deleted) > DELETED_MAX:
-            old = next(iter(self._deleted))
-            del self._deleted[old], self._by_name[old[:2]][old], self._by_service[old.service][old]
-            if not self._by_name[old[:2]]:
-                del self._by_name[old[:2]]
-            if not self._by_service[old.service]:
-                del self._by_service[old.service]
-                self._compared.pop(old.service, None)
+            self._discard(next(iter(self._deleted)))
+
+    def _discard(self, key: ListingKey) -> None:
+        self._deleted.pop(key, None)
+        del self._by_name[key[:2]][key], self._by_service[key.service][key]
+        if not self._by_name[key[:2]]:
+            del self._by_name[key[:2]]
+        if not self._by_service[key.service]:
+            del self._by_service[key.service]
+            self._compared.pop(key.service, None)
 
 
 def _now_ms() -> int:
