@@ -5,6 +5,7 @@ import errno
 import random
 import time
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -298,6 +299,23 @@ async def test_slowly_growing_log_is_truncated_after_a_while(
     monkeypatch.setattr(state_snapshots, "QUIET_S", 0.0)
 
     assert snapshots.is_due
+    await world.node.stop()
+
+
+async def test_free_memory_is_released_after_small_snapshots_only_once_in_a_while(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    release = Mock()
+    monkeypatch.setattr(state_snapshots, "_release_free_memory", release)
+    world = World(SimDisk())
+    await world.open()
+    snapshots = world.engine._snapshots
+    snapshots._released_s -= state_snapshots.QUIET_S
+
+    for number in range(2):
+        await world.register(number)
+        await snapshots.begin()
+        release.assert_called_once()
     await world.node.stop()
 
 

@@ -64,9 +64,10 @@ _TURN_BYTES_MAX: Final = 4 << 20
 This limits the size of the write buffer.
 """
 _LARGE_BYTES: Final = 32 << 20
-"""The snapshot size from which the node returns unused memory to the operating system.
+"""The snapshot size from which the node always returns unused memory to the operating system.
 
-Writing a smaller snapshot leaves too little unused memory to make this worthwhile.
+After smaller snapshots, it does so once in ``QUIET_S``, because a busy node would soon need the
+same memory again. Never returning it would make the process grow with every new peak in load.
 """
 COMPACT_ENTRIES: Final = 1024
 """The number of applied entries after which a node without a disk truncates its in-memory log.
@@ -119,6 +120,7 @@ class OwnSnapshots:
         self._task: asyncio.Task[None] | None = None
         self._size = 0
         self._began_s, self._rests_until_s = time.monotonic(), 0.0
+        self._released_s = self._began_s
         self._retry: asyncio.TimerHandle | None = None
         self._compacted = 0
         self._staged: list[bytes] | None = None
@@ -210,9 +212,10 @@ class OwnSnapshots:
         self._driver.member.compact(snap)
         self._run()  # Record the snapshot in the log before old segments are deleted.
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
-        if self._size >= _LARGE_BYTES:
+        if self._size >= _LARGE_BYTES or self._began_s >= self._released_s + QUIET_S:
+            self._released_s = self._began_s
             await asyncio.to_thread(_release_free_memory)
-        else:
+        if self._size < _LARGE_BYTES:
             self._rests_until_s = time.monotonic() + _PAUSE_S
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
