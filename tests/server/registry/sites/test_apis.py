@@ -2,17 +2,21 @@
 
 import asyncio
 import re
+from functools import partial
 
 import dns.asyncquery
 import dns.message
 import dns.rcode
 import grpc
+import pytest
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 from tests.server.api.mounted import Mounted
 from tests.server.api.nacos.peer import Peer, ports
+from tests.server.api.test_ever_new_names import sizes
 from tests.server.registry.sites.world import World, until
 
+from waypost._server.api.consul import spill_over
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
 
@@ -126,6 +130,21 @@ async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: W
         response = await waiting
         assert wanted in response.text
         assert index < int(response.headers["x-consul-index"]) < 2**53
+
+
+async def test_unused_indexes_of_remote_services_are_freed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spill_over, "UNUSED_S", 0)
+    a, b, _ = await world.pair()
+    counts = set[int]()
+    for number in range(3):
+        await b.register(f"job-{number}", "only", host="127.0.0.1")
+        await until(partial(hosts, a, f"/v1/health/service/job-{number}"), "1")
+        counts.add(sizes(a.server)["ConsulState.timed_indexes"])
+
+    assert len(counts) == 1
+    assert counts != {0}
 
 
 async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(

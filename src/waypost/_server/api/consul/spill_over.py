@@ -8,6 +8,7 @@ client is up to date, even if the client got its index from a node with a differ
 """
 
 import time
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -24,11 +25,13 @@ JavaScript clients can represent it exactly.
 _CACHE_MAX: Final = 100_000
 """The maximum number of cached indexes.
 
-To bound memory use, the cache is cleared when it reaches this size.
+To bound memory use, the least recently used index is dropped when the cache reaches this size.
 """
+UNUSED_S: Final = 900.0
+"""How long an unused index stays cached. It exceeds the longest wait of a blocking query."""
 
-TimedIndexes = dict[ServiceName, tuple[object, Revision]]
-"""The last state and time-based index returned for each service that uses other sites."""
+TimedIndexes = OrderedDict[ServiceName, tuple[object, Revision, float]]
+"""The last state, index and time of use of each service that uses other sites, oldest use first."""
 
 
 class SpillTopic:
@@ -58,19 +61,27 @@ class SpillTopic:
         found, cached = self._reads.locate(self._name), self._timed_indexes
         checks = self._reads.catalog.checks.revision_of(found.service)
         state = (found.version, checks) if found.instances else None
-        before, index = cached.get(self._name, (None, TIMED))
+        before, index, _ = cached.get(self._name, (None, TIMED, 0.0))
         if state != before:
             checksum = checks + self._reads.checksum(self._name)
             if checksum % _CHECKSUMS != index % _CHECKSUMS or before is None:
                 index = _next_with(checksum, max(index + 1, int(time.time()) * _CHECKSUMS))
-            if len(cached) >= _CACHE_MAX:
-                cached.clear()
-            cached[self._name] = state, index
+        if index > TIMED:
+            self._remember(state, index)
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
             # The checksums match, so the client is up to date. The client's index may still contain
             # a different timestamp, assigned by another node, so return that index unchanged.
             return self._since
         return _next_with(index, max(index, self._since))
+
+    def _remember(self, state: object, index: Revision) -> None:
+        cached, now_s = self._timed_indexes, time.monotonic()
+        cached[self._name] = state, index, now_s
+        cached.move_to_end(self._name)
+        for _ in range(2):  # This shrinks the cache without ever stalling the event loop.
+            used_s = next(iter(cached.values()))[2]
+            if len(cached) > _CACHE_MAX or now_s - used_s > UNUSED_S:
+                cached.popitem(last=False)
 
     def has_changed(self, since: Revision) -> bool:
         return self.index() > since if self._is_timed() else self._here.has_changed(since)

@@ -61,7 +61,7 @@ class ConsulState:
             for name in (() if self._is_elsewhere else others)
         }
         """The state of every other datacenter, by name."""
-        self.timed_indexes: TimedIndexes = {}
+        self.timed_indexes = TimedIndexes()
 
     def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that only exposes the data visible through ``reads``.
