@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from waypost._server.sync.backend import open_backend
 from waypost._server.sync.entries import BackendEntry, Services
 from waypost._server.sync.location import parse_location
-from waypost._server.sync.reconciler import RETRY_S, Reconciler, SyncStep
+from waypost._server.sync.reconciler import FORMER_SPELLINGS_MAX, RETRY_S, Reconciler, SyncStep
 from waypost.model import HEALTHS, Health, Instance, validate_instance
 
 HOLD_S = 60
@@ -261,3 +261,21 @@ def test_services_that_move_in_and_back_are_never_held() -> None:
             syncs.turn(0.1)
             del here.truth[f"s{port}", f"p{port}"]
             assert [step.action for step in syncs.turn(0.1)] == ["remove"]
+
+
+def test_only_the_latest_spellings_of_removed_services_are_retained() -> None:
+    source, target = Model(), Model("etcd://h?layout=grpc&")
+    syncs = Syncs((source, target))
+    for number in range(FORMER_SPELLINGS_MAX + 10):
+        instance = Instance(f"job{number}", "a", "192.0.2.1", 80)
+        target.truth = {
+            (instance.service, "a"): BackendEntry("a", instance, spelling=f"Job{number}")
+        }
+        syncs.turn()
+    target.truth = {}
+    syncs.turn()
+
+    source.register(81, "job9")
+    source.register(82, "job10")
+
+    assert [step.entry.spelling for step in syncs.turn()] == ["Job10", "job9"]

@@ -31,6 +31,11 @@ RETRY_S: Final = 10.0
 
 Most rejections are permanent, so retrying sooner would rarely help.
 """
+FORMER_SPELLINGS_MAX: Final = 1_024
+"""The number of services without instances whose spelling is retained.
+
+It is enough for the services that restart together, and uses about 200 KB.
+"""
 _FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
 
 
@@ -128,10 +133,11 @@ class Reconciler:
         self._source, self._target, self._hold_s = source, target, hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings: dict[ServiceName, str] = {}
-        """The target registry's spelling of each service name.
+        """The target registry's spelling of each service name."""
+        self._former_spellings: dict[ServiceName, str] = {}
+        """The spellings of services without instances, oldest first.
 
-        The spelling is retained after the last instance is removed, because consumers still look
-        the service up by that name.
+        They are retained because consumers still look such a service up by the same name.
         """
         self._waiting: set[ServiceName] = set()
         self._outdated: set[ServiceName] = set()
@@ -182,8 +188,15 @@ class Reconciler:
             if service.written or service.gone:
                 self._waiting.add(name)
             elif not (service.prepared or service.copies or service.others):
-                del self._services[name]
+                self._forget(name)
             yield name, steps
+
+    def _forget(self, name: ServiceName) -> None:
+        del self._services[name]
+        if name in self._spellings:
+            self._former_spellings[name] = self._spellings.pop(name)
+            if len(self._former_spellings) > FORMER_SPELLINGS_MAX:
+                del self._former_spellings[next(iter(self._former_spellings))]
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
         """Record the result of a write, so that the same write is not repeated immediately."""
@@ -249,6 +262,8 @@ class Reconciler:
         spelling is taken from the instances that are registered directly in the target. If there
         are none, it is taken from the instances that were synced earlier.
         """
+        if name in self._former_spellings:
+            self._spellings[name] = self._former_spellings.pop(name)
         known = self._spellings.get(name, "")
         own = {entry.spelling for entry in service.others.values() if not entry.source}
         seen = own or {known or entry.spelling for entry in service.copies.values()}
