@@ -57,6 +57,7 @@ _HOMES = {
     "NodeStatus": "waypost._protocol.wire",
     "ServiceSummary": "waypost._protocol.wire",
     "NodeProblem": "waypost._protocol.problems",
+    "Severity": "waypost._protocol.problems",
     "SiteStatus": "waypost._protocol.wire",
     "Build": "waypost._protocol.versions",
     "Candidate": "waypost.balance",

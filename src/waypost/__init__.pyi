@@ -15,7 +15,7 @@ from waypost._client.service import Service, ServiceCall
 from waypost._protocol.agents.descriptions import AgentProtocol, Description, description_of
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.identities import AuthMode
-from waypost._protocol.problems import NodeProblem
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import (
     Checked,
@@ -130,6 +130,7 @@ __all__ = [
     "ServiceProvider",
     "ServiceRegistry",
     "ServiceSummary",
+    "Severity",
     "SiteStatus",
     "Source",
     "Superseded",
