@@ -17,6 +17,7 @@ import httptools
 import httpx2
 import msgspec
 
+from waypost._client.host_names import lookup_allowance_s
 from waypost._server.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 
@@ -80,7 +81,7 @@ async def get_each(
     ending = "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
     root, has_tls, done = base.raw_path.decode(), base.scheme == "https", 0
     while ahead := paths[done : done + AHEAD_MAX]:
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(TIMEOUT_S + lookup_allowance_s(base.host)):
             reader, writer = await asyncio.open_connection(
                 base.host,
                 base.port or (443 if has_tls else 80),
