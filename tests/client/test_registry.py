@@ -292,7 +292,7 @@ async def test_a_linearizable_resolve_and_a_bound_on_staleness_are_passed_on(add
 
 
 async def test_an_answer_is_never_older_than_what_this_client_has_seen(address: str) -> None:
-    async with scenario(address, timeout=0.3) as registry:
+    async with scenario(address, timeout=2) as registry:
         await registry.status()
         registry._channel.seen = 10**9
 

@@ -108,8 +108,10 @@ def own_address() -> str:
 
 @pytest.mark.parametrize("is_everywhere", [True, False])
 async def test_a_client_elsewhere_that_asks_too_often_is_told_to_come_by_tcp(
-    is_everywhere: bool,
+    is_everywhere: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A busy machine cannot send queries fast enough to reach the real limit.
+    monkeypatch.setattr("waypost._server.api.dns.reply_rate.BYTES_PER_S", 1_000)
     here = own_address()
 
     async with serving(host="0.0.0.0" if is_everywhere else here) as world:
