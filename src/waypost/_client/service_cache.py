@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import sys
 import time
 import zlib
 from collections.abc import Callable, Generator, Iterable
@@ -309,11 +308,11 @@ def _locked(directory: Path) -> Generator[None]:
 
     If the directory cannot be locked in time, continue without the lock.
     """
-    if sys.platform == "win32":
+    try:
+        import fcntl
+    except ImportError:  # Windows has no fcntl module.
         yield
         return
-    import fcntl
-
     file = os.open(directory, os.O_RDONLY)
     try:
         until = time.monotonic() + LOCK_WAIT_S
