@@ -8,6 +8,7 @@ namespace, which ``namespaces.enter`` provides.
 """
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -74,8 +75,8 @@ def run(directory: Path) -> Outcome:
             server.kill()
             server.wait()
         network.close()
-    request = [line.split()[6] for line in logs["victim"].read_text().splitlines() if "GET" in line]
-    return Outcome(sorted(set(request)), outputs)
+    paths = re.findall(r'"GET (\S+)', logs["victim"].read_text())
+    return Outcome(sorted(set(paths)), outputs)
 
 
 def _register(network: Network, machine: str, http: str, name: str, target: str) -> None:

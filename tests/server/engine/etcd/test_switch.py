@@ -135,16 +135,16 @@ async def test_a_node_that_was_down_comes_back_into_whatever_is(
         node = await down(world, name)
         other = await world.leader()
         await switch(other, "etcd", settings)
-        await register(other, "in etcd")
+        await register(other, "in-etcd")
         number = 2
         if comes_back_in == "raft":
             await switch(other, "raft", settings)
-            await register(other, "in raft")
+            await register(other, "in-raft")
             number = 3
         await up(world, name, node)
         await world.until(lambda: at_epoch(node, number, comes_back_in))
-        await register(node, "by itself")
-        await is_there(world, "in etcd", "by itself")
+        await register(node, "by-itself")
+        await is_there(world, "in-etcd", "by-itself")
 
 
 async def test_a_node_that_missed_more_than_etcd_still_has_takes_its_snapshot(
@@ -160,14 +160,14 @@ async def test_a_node_that_missed_more_than_etcd_still_has_takes_its_snapshot(
         part = world.nodes["a"].node.engine._external
         await part.expirer.snapshot()
         assert part.log.snapshot is not None
-        await register(world.nodes["c"], "after it")
+        await register(world.nodes["c"], "after-it")
         await up(world, "b", node)
         await world.until(lambda: at_epoch(node, 2, "etcd"))
-        await is_there(world, "before", "missed-4", "after it")
+        await is_there(world, "before", "missed-4", "after-it")
         # Its copy of the log is that of the others: raft goes on from it.
         await switch(node, "raft", settings)
-        await register(world.nodes["c"], "in raft")
-        await is_there(world, "in raft")
+        await register(world.nodes["c"], "in-raft")
+        await is_there(world, "in-raft")
 
 
 async def test_when_the_first_leader_is_lost_another_begins_the_log_in_etcd(
@@ -183,7 +183,7 @@ async def test_when_the_first_leader_is_lost_another_begins_the_log_in_etcd(
         await world.until(lambda: all(n.registry.status().engine == "etcd" for n in others))
         change.cancel()
         await world.until(lambda: all(at_epoch(node, 2, "etcd") for node in others))
-        await register(others[0], "without it")
+        await register(others[0], "without-it")
         assert has(others[0], "before")
 
 
@@ -219,7 +219,7 @@ async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed
         with pytest.raises(Invalid, match="No etcd endpoint"):
             await follower.registry.cluster(ClusterRequest("switch", engine="etcd"))
         assert at_epoch(follower, 1, "raft")
-        await register(follower, "all is well")
+        await register(follower, "all-is-well")
 
 
 async def test_member_restarted_while_etcd_is_down_serves_its_last_state(
