@@ -26,9 +26,12 @@ class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_invited: bool
 
 
-class _HasKey(Protocol):
+class _Member(Protocol):
     @property
     def key(self) -> bytes: ...
+
+    @property
+    def name(self) -> str: ...
 
 
 class Trust(msgspec.Struct, frozen=True, array_like=True):
@@ -55,13 +58,13 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
     dismissed: dict[bytes, int] = {}
     """A map from each removed node's key to the configuration epoch of the removal."""
 
-    def key_of(self, nid: int, members: Mapping[int, _HasKey]) -> bytes:
+    def key_of(self, nid: int, members: Mapping[int, _Member]) -> bytes:
         """Return the key hash that is recorded for a node, or b"" if there is none yet."""
         if nid in members and members[nid].key:
             return members[nid].key
         return next((key for key, node in self.admitted.items() if node.nid == nid), b"")
 
-    def validate_peer(self, nid: int, key: bytes, members: Mapping[int, _HasKey]) -> None:
+    def validate_peer(self, nid: int, key: bytes, members: Mapping[int, _Member]) -> None:
         """Raise ``Invalid`` unless ``key`` is an accepted public key for the node ``nid``.
 
         A node without a recorded key is accepted, because it has already proved in the handshake
