@@ -84,6 +84,20 @@ def ids(registry: BlockingRegistry, service: str) -> list[str]:
 # Without a program
 
 
+def test_an_unconfirmed_deregistration_is_not_reported_as_done(world: World) -> None:
+    options = ("--port", "8000", "--host", "127.1.0.1")
+    with (
+        world.serving() as node,
+        world.running("register", "web", *options, server=node.native) as provider,
+    ):
+        provider.line()
+        node.stop()
+        ended = provider.stop()
+
+    assert "Could not deregister" in ended.err
+    assert "deregistered" not in ended.out
+
+
 def test_it_stays_registered_until_it_is_told_to_stop(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:

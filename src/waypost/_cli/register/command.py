@@ -337,7 +337,8 @@ class _Provider:
         await _cancelled(task)
         if self._registration is not None:
             await self._registration.leave()
-            self._report("deregistered", "Deregistered.")
+            if self._registration.state != "leaving":  # Otherwise, leave() has logged a warning.
+                self._report("deregistered", "Deregistered.")
         return exits.OK if self._program is None else self._program.exit_code
 
     async def _live(self, registry: waypost.Registry) -> int:
