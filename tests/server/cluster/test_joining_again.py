@@ -1,5 +1,6 @@
 """Tests for joining a cluster that was recovered or restored from a snapshot."""
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -7,8 +8,18 @@ import pytest
 from tests.server.cluster.nodes import World, scenario
 
 from waypost._protocol.wire import ClusterRequest
+from waypost._server.cluster import peer_health
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.restore import restore
+from waypost._server.cluster.snapshot_transfer import SnapshotSender
+from waypost._server.engine.member_engine import MemberEngine
+
+
+async def take_snapshot(world: World, name: str) -> None:
+    """Compact a node's log, so that it must send a snapshot to new nodes."""
+    engine = world.up[name].node.engine
+    assert isinstance(engine, MemberEngine)
+    await engine.snapshot()
 
 
 async def lose_the_majority(world: World, engine: str = "raft") -> None:
@@ -101,3 +112,58 @@ async def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) 
         await world.start("d", seeds=(world.line["a"],))
         await world.until_they_vote("acd")
         await world.holds_all("d")
+
+
+@pytest.mark.parametrize("engine", ["raft", "paxos"])
+async def test_nodes_join_from_a_snapshot_that_was_taken_before_the_recovery(
+    tmp_path: Path, engine: str
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", "b", "c", engine=engine)
+        await world.register("a", "before")
+        await take_snapshot(world, "a")
+        await world.stop()
+        force(plan([tmp_path / "a"]))
+        await world.start("a")
+        await world.start("d", seeds=(world.line["a"],))
+        await world.until_they_vote("ad")
+        await world.holds_all("d")
+        await world.stop()
+        await world.start("a", "d", seeds=(world.line["a"],))
+        await world.holds_all("d")
+
+
+async def test_a_recovered_cluster_reports_one_cluster_id(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
+        await lose_the_majority(world)
+
+        assert (await world.request("status")).cluster == world.up["a"].node.cluster
+
+
+async def test_a_learner_that_does_not_catch_up_is_reported_until_it_does(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def until_behind(*subjects: str) -> None:
+        async with asyncio.timeout(20):
+            while subjects != tuple(
+                problem.subject
+                for problem in world.up["a"].node.problems.current()
+                if problem.kind == "MemberBehind"
+            ):
+                await asyncio.sleep(0.02)
+
+    monkeypatch.setattr(peer_health, "BEHIND_NS", 200_000_000)
+    monkeypatch.setattr(peer_health, "REPORT_EVERY_S", 0.05)
+    async with scenario(tmp_path) as world:
+        await world.start("a", initial_cluster={})
+        await world.register("a", "before")
+        await take_snapshot(world, "a")
+        with monkeypatch.context() as patch:
+            # The learner never receives the snapshot, so every attempt fails.
+            patch.setattr(SnapshotSender, "take", lambda self, src, *_: self.lost(src))
+            start = asyncio.create_task(
+                world.start("d", seeds=(world.line["a"],), follows_only=True)
+            )
+            await until_behind(f"d at {world.line['d']}")
+        await start
+        await until_behind()

@@ -2,10 +2,13 @@ import asyncio
 import random
 from collections.abc import Callable
 
+import pytest
+
 from simulator.simdisk import SimDisk
 from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._server.cluster import snapshot_transfer
 from waypost._server.cluster.snapshot_transfer import CHUNK_BYTES, SnapshotReceiver, SnapshotSender
 from waypost._server.transport.peer_frames import STREAM_BEGIN, STREAM_CHUNK, STREAM_END
 
@@ -52,7 +55,7 @@ class World:
 
     async def send(self) -> bool:
         self.outcome = asyncio.get_running_loop().create_future()
-        self.sending.begin(2, 40)
+        self.sending.begin(2, 40, EPOCH)
         async with asyncio.timeout(10):
             return await self.outcome
 
@@ -106,6 +109,24 @@ async def test_a_transfer_that_breaks_goes_on_where_it_was() -> None:
     await world.close()
 
 
+async def test_a_transfer_that_is_aborted_by_a_brief_disconnect_is_not_marked_complete() -> None:
+    world = World(chunks_of(3, CHUNK_BYTES))
+    kinds: list[int] = []
+
+    def reconnects(kind: int, body: bytes) -> bool:
+        kinds.append(kind)
+        if kind == STREAM_CHUNK:
+            world.sending.lost(2)
+        return False
+
+    world.is_lost = reconnects
+
+    assert not await world.send()
+
+    assert STREAM_END not in kinds
+    await world.close()
+
+
 async def test_a_damaged_chunk_makes_no_snapshot_and_leaves_no_file() -> None:
     world = World(chunks_of(3, 1000))
     take = world.taking.take
@@ -129,4 +150,33 @@ async def test_a_node_that_writes_a_snapshot_of_its_own_takes_none() -> None:
     world.taking.is_allowed = lambda: False
 
     assert not await world.send()
+    await world.close()
+
+
+@pytest.mark.parametrize("is_accepted", [True, False])
+async def test_sending_the_same_snapshot_again_backs_off(
+    monkeypatch: pytest.MonkeyPatch, is_accepted: bool
+) -> None:
+    monkeypatch.setattr(snapshot_transfer, "RESEND_DELAYS_S", (0.0, 0.05, 0.1))
+    world = World(chunks_of(1, 1000))
+    world.taking.is_allowed = lambda: is_accepted
+    clock = asyncio.get_running_loop().time
+
+    for delay in (0.0, 0.05, 0.1, 0.1):
+        started = clock()
+        assert await world.send() == is_accepted
+        assert clock() - started >= 0.9 * delay
+    await world.close()
+
+
+async def test_a_peer_that_reconnects_gets_the_snapshot_without_delay(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(snapshot_transfer, "RESEND_DELAYS_S", (0.0, 3600.0))
+    world = World(chunks_of(1, 1000))
+    assert await world.send()
+
+    world.sending.lost(2)
+
+    assert await world.send()
     await world.close()

@@ -404,7 +404,7 @@ class Membership:
         leader = epoch.members.get(status.leader) if epoch.engine != ETCD else None
         return ClusterState(
             me.name,
-            me.cluster,
+            f"{me.lineage:016x}",  # Clients know the lineage as the cluster id.
             epoch.engine,
             epoch.number,
             status.released,

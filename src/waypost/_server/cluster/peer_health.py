@@ -1,4 +1,4 @@
-"""Detect members that are unreachable or do not catch up.
+"""Detect members that are unreachable, and members and learners that do not catch up.
 
 Every node regularly sends its peers its own log position and the members that it cannot reach. Each
 node therefore also knows about broken links between other members, and a lagging member is detected
@@ -54,7 +54,9 @@ class PeerHealth:
         self._clock = node.clock
         self._me = peers.me.nid
         self._reports: dict[int, tuple[int, HealthReport]] = {}
-        """The time and content of each peer's latest report."""
+        """The time and content of each member's latest report."""
+        self._learners: dict[int, tuple[int, int]] = {}
+        """The time of each learner's latest report, and the index up to which it has the log."""
         self._connected_ns: dict[int, int] = {}
         """The last time at which both connections to each member worked, or when it was added."""
         self._targets: dict[int, tuple[int, int]] = {}
@@ -86,6 +88,8 @@ class PeerHealth:
             self._reports[src] = now_ns, report
             if report.cluster_ms:
                 self._node.writes.cluster_clock.follow(report.cluster_ms, now_ns)
+        else:
+            self._learners[src] = now_ns, min(report.applied, report.durable)
         return b""
 
     def _check(self, now_ns: int) -> None:
@@ -95,6 +99,11 @@ class PeerHealth:
         members = self._engine.member_status.epoch.members
         self._reports = {
             nid: each for nid, each in self._reports.items() if now_ns - each[0] <= AWAY_NS
+        }
+        self._learners = {
+            nid: each
+            for nid, each in self._learners.items()
+            if now_ns - each[0] <= AWAY_NS and nid not in members
         }
         self._connected_ns = {
             nid: self._last_connected_ns(nid, now_ns) for nid in members if nid != self._me
@@ -121,7 +130,7 @@ class PeerHealth:
         return max((self._engine.member_status.commit, *applied))
 
     def _positions(self) -> dict[int, int]:
-        """Return the index up to which this node and each reachable member have the log."""
+        """Return the index up to which this node and each reachable peer have the log."""
         status = self._engine.member_status
         # Older nodes send no reports, so fall back to the leader's record of their progress.
         positions = dict(status.matches) if status.role == "leader" else {}
@@ -129,10 +138,12 @@ class PeerHealth:
             positions[nid] = min(report.applied, report.durable)
         reachable = self._connected_ns.keys() - self._unreachable
         own = min(self._engine.applied, status.durable)
-        return {nid: positions[nid] for nid in positions.keys() & reachable} | {self._me: own}
+        members = {nid: positions[nid] for nid in positions.keys() & reachable}
+        learners = {nid: index for nid, (_, index) in self._learners.items()}
+        return members | learners | {self._me: own}
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield the unreachable members, the broken links and the lagging members."""
+        """Yield the unreachable members, the broken links and the lagging nodes."""
         members = self._engine.member_status.epoch.members
         for nid in members.keys() & self._unreachable:
             yield self._link_problem(self._me, nid, members)
@@ -141,10 +152,12 @@ class PeerHealth:
                 # If this node cannot reach one of the two either, that is already reported.
                 if src in members and not {src, nid} & {*self._unreachable}:
                     yield self._link_problem(src, nid, members)
+        nodes = {hello.nid: Peer(hello.name, hello.address) for hello in self._peers.present}
+        nodes |= members
         for nid, (index, since_ns) in self._targets.items():
             waited_ns = self._checked_ns - since_ns
-            if waited_ns > BEHIND_NS and (nid == self._me or nid in members):
-                who = self._describe(nid, members)
+            if waited_ns > BEHIND_NS and (nid == self._me or nid in nodes):
+                who = self._describe(nid, nodes)
                 message = (
                     f"Node {who} is reachable, but has been missing log entry {index} for "
                     f"{waited_ns // 1_000_000_000} s. Check its log, disk and network."

@@ -220,7 +220,7 @@ class Cluster:
 
     def send_snapshot(self, nid: int, index: int) -> None:
         """Send the newest snapshot to a peer."""
-        self._snapshot_sender.begin(nid, index)
+        self._snapshot_sender.begin(nid, index, self._engine.member_status.epoch)
 
     @property
     def is_taking(self) -> bool:

@@ -64,6 +64,12 @@ RETENTION_S: Final = 30.0
 
 The delay gives the sender time to reconnect and resume the transfer.
 """
+RESEND_DELAYS_S: Final = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
+"""The delay before each attempt to send the same snapshot to a peer. The last value repeats.
+
+A peer that cannot store or install a snapshot requests it again at once, and every attempt reads
+and sends the whole file. The limit keeps the wait short after the peer has been repaired.
+"""
 
 Send = Callable[[int, int, bytes], bool]
 Sent = Callable[[int, int, bool], None]
@@ -84,25 +90,37 @@ class SnapshotSender:
         self._on_sent = on_sent
         self._transfers: dict[int, _OutgoingSnapshot] = {}
         self._last_stream = 0
+        self._attempts: dict[int, tuple[int, int]] = {}
+        """The index of the last snapshot that each peer requested, and the number of attempts."""
 
-    def begin(self, nid: int, index: int) -> None:
-        """Start sending the newest snapshot to a peer. The outcome is reported to ``on_sent``."""
+    def begin(self, nid: int, index: int, epoch: Epoch) -> None:
+        """Start sending the newest snapshot to a peer. The outcome is reported to ``on_sent``.
+
+        ``epoch`` is the newest epoch that this node knows.
+        """
         if nid in self._transfers:
             return
         self._last_stream += 1
         out = _OutgoingSnapshot(self._store, self._send, nid, self._name_of(nid), self._last_stream)
         self._transfers[nid] = out
-        out.task = asyncio.get_running_loop().create_task(self._run(out, index))
+        out.task = asyncio.get_running_loop().create_task(self._run(out, index, epoch))
 
-    async def _run(self, out: "_OutgoingSnapshot", index: int) -> None:
+    async def _run(self, out: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
+        # Successful transfers count too, because the peer may then fail to install the snapshot.
+        previous, attempts = self._attempts.get(out.nid, (index, 0))
+        attempts = min(attempts, len(RESEND_DELAYS_S) - 1) if previous == index else 0
+        self._attempts[out.nid] = index, attempts + 1
         ok = False
         try:
-            await out.run()
+            await out.pause(RESEND_DELAYS_S[attempts])
+            await out.run(epoch)
             ok = True
         except (WaypostError, OSError) as error:
             log.warning("Failed to send a snapshot to node %s: %s", self._name_of(out.nid), error)
         finally:
             del self._transfers[out.nid]
+        if out.is_unanswered:
+            self._attempts.pop(out.nid, None)  # The peer is down. Do not delay it when it returns.
         self._on_sent(out.nid, index, ok)
 
     def take(self, src: int, kind: int, body: bytes) -> None:
@@ -119,6 +137,7 @@ class SnapshotSender:
 
     def lost(self, nid: int) -> None:
         """Abort the transfer to a peer that has disconnected. The transfer can be resumed later."""
+        self._attempts.pop(nid, None)
         out = self._transfers.get(nid)
         if out is not None:
             out.done(StreamDone(out.stream, False, "The connection was lost."))
@@ -142,6 +161,8 @@ class _OutgoingSnapshot:
         self._progress = asyncio.Event()
         self._wanted = -1
         self._done: StreamDone | None = None
+        self.is_unanswered = False
+        """True if the receiver did not respond to the offer in time."""
 
     def wanted(self, offset: int) -> None:
         """Record that the receiver has all bytes before ``offset``."""
@@ -153,7 +174,13 @@ class _OutgoingSnapshot:
         self._done = done
         self._progress.set()
 
-    async def run(self) -> None:
+    async def pause(self, seconds: float) -> None:
+        """Wait for ``seconds``, or until the receiver responds or disconnects."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._progress.wait()
+
+    async def run(self, epoch: Epoch) -> None:
         """Send the snapshot and wait until the receiver acknowledges it, or raise an error."""
         found = await asyncio.to_thread(self._store.newest)
         if found is None:
@@ -162,7 +189,9 @@ class _OutgoingSnapshot:
             )
         snap, chunks = found.snap, found.chunks
         ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
-        known = encode_epoch(found.epoch)
+        # A snapshot from before a disaster recovery is part of the recovered log, but it records an
+        # epoch of the old lineage, which the receiver would reject.
+        known = encode_epoch(found.epoch if found.epoch.lineage == epoch.lineage else epoch)
         begin = StreamBegin(self.stream, snap.index, ballot, snap.kind, snap.chain, known)
         offer = peer_frames.encode(begin)
         reader = _ChunkReader(chunks)
@@ -178,8 +207,10 @@ class _OutgoingSnapshot:
             chunk = StreamChunk(self.stream, offset, zlib.crc32(data), data)
             await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
             offset += len(data)
-        end = StreamEnd(self.stream, reader.size, reader.digest)
-        await self._send_frame(STREAM_END, peer_frames.encode(end))
+        # After an abort, the size and digest would make the part that was sent look complete.
+        if self._done is None:
+            end = StreamEnd(self.stream, reader.size, reader.digest)
+            await self._send_frame(STREAM_END, peer_frames.encode(end))
         while self._done is None:
             await self._wait()
         if not self._done.ok:
@@ -189,11 +220,10 @@ class _OutgoingSnapshot:
         for _ in range(round(SILENT_S / OFFER_RETRY_S)):
             self._progress.clear()
             self._send(self.nid, STREAM_BEGIN, offer)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(OFFER_RETRY_S):
-                    await self._progress.wait()
+            await self.pause(OFFER_RETRY_S)
             if self._wanted >= 0 or self._done is not None:
                 return
+        self.is_unanswered = True
         raise Unavailable(f"The receiver did not respond within {SILENT_S:g} s.")
 
     async def _send_frame(self, kind: int, body: bytes) -> None:
