@@ -765,8 +765,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "W1",
         "a-watch-that-is-ahead-gets-changes-again",
         "waypost._server.registry.reads.watches",
-        "elif watcher.sent < batch.revision:",
-        "else:",
+        "if watcher.sent < first:",
+        "if True:",
         ("simulate",),
     ),
     Mutant(
