@@ -28,7 +28,11 @@ from waypost._server.engine.etcd.layout import (
     entries_in,
 )
 from waypost._server.engine.etcd.log_reader import Found, Position, read
-from waypost._server.engine.etcd.restores import read_registry_id, require_not_restored
+from waypost._server.engine.etcd.restores import (
+    read_registry_id,
+    require_not_restored,
+    restore_error,
+)
 from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient, pause_after
@@ -298,10 +302,8 @@ class EtcdLog:
     def _deliver(self, entry: LogEntry) -> None:
         expected = self.position.version + 1
         if entry.version != expected:
-            raise CorruptData(
-                f"The etcd key {self.keys.prefix}/head jumped from version {expected - 1} to "
-                f"{entry.version}. The key was deleted, or etcd was restored from a backup."
-            )
+            evidence = f"the log continues with entry {entry.version} instead of {expected}"
+            raise restore_error(self.client, evidence)
         self.position = Position(entry.version, entry.mod_revision)
         self.bytes_since_snapshot += len(entry.payload)
         self.entries_since_snapshot += 1
