@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import re
 import shutil
 import socket
 import time
@@ -85,6 +84,12 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Trio:
     with trio.serving(*NAMES):
         register(trio, 6)
         trio.wait_until_all_hold_all()
+
+        def has_stored_the_commit() -> bool:
+            contents = inspect_directory(directory / "a").directory.contents
+            return contents is not None and contents.instances == 6
+
+        eventually(has_stored_the_commit, "for node a to record that the log is committed")
     return trio
 
 
@@ -217,8 +222,7 @@ def test_people_see_what_each_holds_and_are_asked(trio: Trio, typed: str, code: 
     shown = trio.world.on_a_terminal("cluster", "recover", trio.data("a"), then=respond)
 
     assert shown.code == code
-    # A member may not have heard yet that the last entry is committed.
-    assert re.search("[56] instances", " ".join(shown.out.split()))
+    assert "6 instances" in " ".join(shown.out.split())
     assert ("Nothing was changed" in shown.out) == (code != 0)
 
 

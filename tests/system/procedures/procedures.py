@@ -101,7 +101,8 @@ def change_members(m: Machines) -> None:
     assert m.run("c", switch).json["engine"] == "paxos"
     assert m.run("c", transfer).json["leader"] == "b"
     m.run("c", remove)
-    until(lambda: "safe to stop" in m.log("d"))
+    # The members may reject the removed node before it has seen the new epoch become operational.
+    until(lambda: re.search("safe to stop|Stop this node and erase", m.log("d")) is not None)
     m.lose("d")
     m.require_intact()
 

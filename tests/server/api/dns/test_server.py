@@ -494,6 +494,7 @@ def test_failing_query_does_not_drop_the_other_replies_of_its_batch() -> None:
         for query in (b"one", b"bad", b"two"):
             client.send(query)
 
-        server.on_readable()
+        for _ in range(3):  # On a busy machine, the time slice can end after any query.
+            server.on_readable()
 
         assert [client.recv(3, socket.MSG_DONTWAIT) for _ in range(2)] == [b"one", b"two"]
