@@ -20,33 +20,57 @@ class World:
     """A node with a snapshot, one without, and a connection between them that can lose frames."""
 
     def __init__(self, chunks: list[bytes]) -> None:
-        self.theirs = SnapshotStore(SimDisk(), cluster=9, node=1)
-        writer = self.theirs.begin(SNAP, EPOCH)
-        for chunk in chunks:
-            writer.add(chunk)
-        writer.finish()
         self.ours = SnapshotStore(SimDisk(), cluster=9, node=2)
-        self.content = b"".join(chunks)
         self.outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self.staged: list[tuple[int, SnapshotMeta, Epoch]] = []
         self.chunks_sent = 0
         self.is_lost: Callable[[int, bytes], bool] = lambda kind, body: False
-        self.sending = SnapshotSender(self.theirs, self._to_taker, self._sent, str)
+        self.set_sender(1, chunks)
         self.taking = SnapshotReceiver(
             self.ours, self._to_sender, lambda *output: self.staged.append(output), str
         )
+
+    def set_sender(self, nid: int, chunks: list[bytes]) -> None:
+        """Replace the sender with a node whose file for ``SNAP`` consists of ``chunks``."""
+        store = SnapshotStore(SimDisk(), cluster=9, node=nid)
+        writer = store.begin(SNAP, EPOCH)
+        for chunk in chunks:
+            writer.add(chunk)
+        writer.finish()
+        self.src, self.content = nid, b"".join(chunks)
+        self.sending = SnapshotSender(store, self._to_taker, self._sent, str)
+
+    async def send_part(self, chunks: int) -> None:
+        """Start a transfer, and break the connection after the given number of chunks."""
+        last = self.chunks_sent + chunks
+
+        def breaks(kind: int, body: bytes) -> bool:
+            if self.chunks_sent > last:
+                asyncio.get_running_loop().call_soon(self.sending.lost, 2)
+            return self.chunks_sent > last
+
+        self.is_lost = breaks
+        assert not await self.send()
+        assert self.ours.newest() is None
+        self.is_lost = lambda kind, body: False
+
+    @property
+    def received(self) -> bytes:
+        snapshot = self.ours.newest()
+        assert snapshot is not None
+        return b"".join(snapshot.chunks)
 
     def _to_taker(self, nid: int, kind: int, body: bytes) -> bool:
         assert nid == 2
         assert kind in (STREAM_BEGIN, STREAM_CHUNK, STREAM_END)
         self.chunks_sent += kind == STREAM_CHUNK
         if not self.is_lost(kind, body):
-            self.taking.take(1, kind, body)
+            self.taking.take(self.src, kind, body)
         return True
 
     def _to_sender(self, nid: int, kind: int, body: bytes) -> bool:
-        assert nid == 1
-        self.sending.take(2, kind, body)
+        if nid == self.src:
+            self.sending.take(2, kind, body)
         return True
 
     def _sent(self, nid: int, index: int, ok: bool) -> None:
@@ -85,27 +109,53 @@ async def test_a_snapshot_arrives_whole_with_what_it_stands_for() -> None:
 
 async def test_a_transfer_that_breaks_goes_on_where_it_was() -> None:
     world = World(chunks_of(20, CHUNK_BYTES))
-    left = 12
-
-    def breaks(kind: int, body: bytes) -> bool:
-        nonlocal left
-        left -= kind == STREAM_CHUNK
-        if left == 0:
-            asyncio.get_running_loop().call_soon(world.sending.lost, 2)
-        return left <= 0
-
-    world.is_lost = breaks
-    assert not await world.send()
-    assert world.ours.newest() is None
-    world.is_lost = lambda kind, body: False
+    await world.send_part(11)
     before = world.chunks_sent
 
     assert await world.send()
 
-    retained = world.ours.newest()
-    assert retained is not None
-    assert b"".join(retained.chunks) == world.content
+    assert world.received == world.content
     assert world.chunks_sent - before < 20
+    await world.close()
+
+
+async def test_second_sender_does_not_interrupt_a_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_transfer, "SILENT_S", 3600)
+    first = chunks_of(8, 1000)
+    world = World(first)
+    await world.send_part(3)
+
+    world.set_sender(3, chunks_of(9, 700))
+    assert not await world.send()
+
+    world.set_sender(1, first)
+    assert await world.send()
+    assert world.received == b"".join(first)
+    await world.close()
+
+
+async def test_second_sender_replaces_a_silent_one() -> None:
+    world = World(chunks_of(8, 1000))
+    await world.send_part(3)
+    world.set_sender(3, chunks_of(9, 700))
+    assert not await world.send()
+    assert world.taking._incoming is not None
+
+    world.taking._incoming.requested_s -= snapshot_transfer.SILENT_S
+
+    assert await world.send()
+    assert world.received == world.content
+    await world.close()
+
+
+async def test_transfer_starts_again_if_the_senders_file_has_changed() -> None:
+    world = World(chunks_of(8, CHUNK_BYTES))
+    await world.send_part(1)
+
+    world.set_sender(1, chunks_of(9, CHUNK_BYTES - 1000))
+
+    assert [await world.send(), await world.send()] == [False, True]
+    assert world.received == world.content
     await world.close()
 
 

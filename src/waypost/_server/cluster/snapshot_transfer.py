@@ -6,6 +6,10 @@ the offer and the receiver resumes at its last offset. The receiver writes to a 
 which becomes valid only after it has been read back in full. An incomplete file is deleted at the
 next startup or when the sender gives up.
 
+Only the node that began a transfer can resume it, because the snapshots that two nodes write for
+the same index may differ in their bytes. Another node has to start from the beginning, and may do
+so once the first sender has fallen silent.
+
 Invariants: A node receives at most one snapshot at a time and sends at most one to each peer, with
 at most ``WINDOW`` chunks in flight. Each chunk is verified with CRC-32, and the whole snapshot with
 SHA-256. File I/O runs on threads, so the event loop never blocks on the disk.
@@ -15,6 +19,7 @@ import asyncio
 import contextlib
 import hashlib
 import logging
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -55,9 +60,9 @@ OFFER_RETRY_S: Final = 0.5
 The request may have to be repeated, because frames are dropped until the connection is ready.
 """
 SILENT_S: Final = 5.0
-"""The time without progress after which the sender aborts the transfer.
+"""The time without progress after which the sender aborts, and the receiver accepts another sender.
 
-A healthy receiver needs much less time than this to write a chunk to disk.
+A healthy node needs much less time than this to read or write a chunk.
 """
 RETENTION_S: Final = 30.0
 """How long the receiver keeps an incomplete snapshot file.
@@ -113,8 +118,7 @@ class SnapshotSender:
         ok = False
         try:
             await out.pause(RESEND_DELAYS_S[attempts])
-            await out.run(epoch)
-            ok = True
+            ok = await out.run(epoch)
         except (WaypostError, OSError) as error:
             log.warning("Failed to send a snapshot to node %s: %s", self._name_of(out.nid), error)
         finally:
@@ -180,8 +184,11 @@ class _OutgoingSnapshot:
             async with asyncio.timeout(seconds):
                 await self._progress.wait()
 
-    async def run(self, epoch: Epoch) -> None:
-        """Send the snapshot and wait until the receiver acknowledges it, or raise an error."""
+    async def run(self, epoch: Epoch) -> bool:
+        """Send the snapshot and wait until the receiver acknowledges it.
+
+        Return False if the receiver declines the offer, and raise an error if the transfer fails.
+        """
         found = await asyncio.to_thread(self._store.newest)
         if found is None:
             raise CorruptData(
@@ -196,6 +203,10 @@ class _OutgoingSnapshot:
         offer = peer_frames.encode(begin)
         reader = _ChunkReader(chunks)
         await self._offer(offer)
+        if self._wanted < 0 and self._done is not None:
+            # This is normal, because a joining node asks several members in turn.
+            log.info("Not sending a snapshot to node %s. %s", self._name, self._done.why)
+            return False
         log.info("Sending the snapshot at index %d to node %s.", snap.index, self._name)
         offset = await asyncio.to_thread(reader.skip_to, self._wanted)
         while self._done is None:
@@ -215,6 +226,7 @@ class _OutgoingSnapshot:
             await self._wait()
         if not self._done.ok:
             raise Unavailable(f"The receiver did not accept the snapshot. {self._done.why}")
+        return True
 
     async def _offer(self, offer: bytes) -> None:
         for _ in range(round(SILENT_S / OFFER_RETRY_S)):
@@ -261,22 +273,22 @@ class _ChunkReader:
         """The SHA-256 hash of all bytes read so far."""
         return self._sha.digest()
 
-    def take(self) -> bytes:
+    def take(self, size_max: int = CHUNK_BYTES) -> bytes:
         """Return the next chunk, or empty bytes at the end."""
         while not self._rest:
             chunk = next(self._chunks, None)
             if chunk is None:
                 return b""
             self._rest = memoryview(chunk)
-        part = bytes(self._rest[:CHUNK_BYTES])
-        self._rest = self._rest[CHUNK_BYTES:]
+        part = bytes(self._rest[:size_max])
+        self._rest = self._rest[size_max:]
         self._sha.update(part)
         self.size += len(part)
         return part
 
     def skip_to(self, offset: int) -> int:
         """Skip the bytes that the receiver already has, and return the new position."""
-        while self.size < offset and self.take():
+        while self.size < offset and self.take(min(CHUNK_BYTES, offset - self.size)):
             pass
         return self.size
 
@@ -318,8 +330,9 @@ class SnapshotReceiver:
 
     async def _work(self) -> None:
         while True:
+            incoming = self._incoming
             try:
-                async with asyncio.timeout(RETENTION_S if self._incoming else None):
+                async with asyncio.timeout(RETENTION_S - incoming.idle_s if incoming else None):
                     item = await self._inbox.get()
             except TimeoutError:
                 log.warning("Discarding an incomplete snapshot because its sender has stopped.")
@@ -356,16 +369,16 @@ class SnapshotReceiver:
     async def _begin(self, src: int, begin: StreamBegin) -> None:
         snap = SnapshotMeta(begin.index, Ballot(*begin.ballot), begin.kind, begin.chain)
         incoming = self._incoming
-        if incoming is not None and incoming.snap == snap:
-            incoming.src, incoming.stream = src, begin.stream
+        if incoming is not None and (incoming.src, incoming.snap) == (src, snap):
+            incoming.stream = begin.stream
             self._want(incoming)
             return
-        if incoming is not None and incoming.src != src:
+        if incoming is not None and incoming.src != src and incoming.idle_s < SILENT_S:
             self._done(src, begin.stream, "The receiver is already receiving another snapshot.")
             return
         await self._drop()
         if not self.is_allowed():
-            self._done(src, begin.stream, "The receiver is writing its own snapshot.")
+            self._done(src, begin.stream, "The receiver is writing or installing a snapshot.")
             return
         epoch = decode_epoch(begin.epoch)
         writer = await asyncio.to_thread(self._store.begin, snap, epoch)
@@ -374,6 +387,7 @@ class SnapshotReceiver:
         self._want(self._incoming)
 
     def _want(self, incoming: "_IncomingSnapshot") -> None:
+        incoming.requested_s = time.monotonic()
         want = StreamWant(incoming.stream, incoming.offset)
         self._send(incoming.src, STREAM_WANT, peer_frames.encode(want))
 
@@ -400,7 +414,14 @@ class _IncomingSnapshot:
         self.epoch = epoch
         self.writer = writer
         self.offset = 0
+        self.requested_s = time.monotonic()
+        """The time at which the receiver last requested a chunk."""
         self._sha = hashlib.sha256()
+
+    @property
+    def idle_s(self) -> float:
+        """How long the receiver has been waiting for the sender."""
+        return time.monotonic() - self.requested_s
 
     def add(self, chunk: StreamChunk) -> None:
         if zlib.crc32(chunk.data) != chunk.crc:
