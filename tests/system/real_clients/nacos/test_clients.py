@@ -5,6 +5,7 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import httpx2
 import pytest
 from tests.system.processes.cluster import ClusterProcesses, free_ports, request
 from tests.system.real_clients.nacos.programs import Client
@@ -104,7 +105,8 @@ def test_a_client_keeps_its_instance_while_there_is_no_majority(
         (before,) = api.instances("shop").values()
         for node in others:
             node.kill()
-        eventually(lambda: last.log.read_text().count("is redirecting its clients") > 7, str, 60)
+        url = f"http://{last.http}/api/v1/services/shop"
+        eventually(lambda: httpx2.get(url).json()["age_ms"] > 17_000, str, 60)  # Exceeds the lease.
         others[0].begin()
         others[0].wait_ready()
 

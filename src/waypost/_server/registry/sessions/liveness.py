@@ -166,7 +166,6 @@ class Liveness:
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
             self._moved_ns = now_ns
-            log.warning("This node has lost quorum and is redirecting its clients to other nodes.")
             self._node.move_clients()
 
     def _owner_names(self) -> list[str]:
