@@ -416,7 +416,7 @@ class Machine:
             self.settle()
 
     def check_freshness(self) -> None:
-        """Check the process's claim about the age of its state."""
+        """Check the age that the process reports for its state."""
         process = self.process
         if process is None or self.is_paused:
             return

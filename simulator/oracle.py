@@ -200,7 +200,7 @@ class Oracle:
             raise Violation("G1", f"Node {nid} sent {message} before its epoch was durable.")
         match message:
             case Ack(promising=True, match=0, round=0):
-                pass  # This ack makes no claim about the sender's disk.
+                pass  # This ack says nothing about the sender's disk.
             case Ack(ok=True):
                 self._gate_ack(nid, durable, message)
             case Promise(ok=True, pre=False) | Prepare(pre=False):
@@ -245,7 +245,7 @@ class Oracle:
     # Roles
 
     def leads(self, nid: Nid, ballot: Ballot) -> None:
-        """Check a node's claim to be the leader of ``ballot``."""
+        """Check a node's report that it is the leader of ``ballot``."""
         first = self.leaders.get(ballot)
         if first == nid:
             return
@@ -368,12 +368,12 @@ class Oracle:
     # Reads and freshness
 
     def is_fresh(self, nid: Nid, applied: Index, timestamp: Ns) -> None:
-        """Check a node's claim that its state includes everything committed at ``timestamp``."""
+        """Check a node's report that its state includes all that was committed at ``timestamp``."""
         committed = self.commit_at(timestamp)
         if applied < committed:
             raise Violation(
                 "fresh",
-                f"Node {nid} claims to be current as of {timestamp / 1e6:.3f} ms, when the commit "
+                f"Node {nid} reports being current as of {timestamp / 1e6:.3f} ms, when the commit "
                 f"index was {committed}, but it has only applied {applied}.",
             )
 

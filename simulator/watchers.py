@@ -87,7 +87,7 @@ class SimulatedWatcher:
         )
 
     def send_bookmark(self, revision: int) -> None:
-        """Record the claim that nothing has changed up to a revision."""
+        """Record the report that nothing has changed up to a revision."""
         if (since := self._advance(revision)) < revision:
             self.histories.append(WatchHistory("a client", self._service, since, (), revision))
 

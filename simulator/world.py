@@ -89,7 +89,7 @@ class World:
         self._machine_of_node: dict[Nid, int] = {}
         self._rng = stream(seed, "world")
         self._is_over = False
-        # Freshness claims assume that clocks may drift but never stop.
+        # The reported age of a state assumes that clocks may drift but never stop.
         self._clocks_keep_time = all(fault.kind != "clock_stop" for fault in plan.faults)
         self._survivors: list[Machine] = []
         self.network = Network(setting, stream(seed, "network"), self._deliver)

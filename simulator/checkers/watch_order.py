@@ -32,7 +32,7 @@ class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
     """The revision of the watch's initial snapshot. The watch reports only later changes."""
     events: tuple[WatchEvent[E], ...]
     upto: Index
-    """The highest index up to which the watch claimed to be complete."""
+    """The highest index up to which the watch reported that it was complete."""
     is_coalesced: bool = False
     """True if the watch was catching up and received only the last change of each instance."""
 
@@ -55,7 +55,7 @@ def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdi
     if len(watched.events) < len(due):
         missing = due[len(watched.events)]
         return _violation(
-            watched, f"claimed to be complete up to {watched.upto}, but never reported {missing}"
+            watched, f"was marked complete up to {watched.upto}, but never reported {missing}"
         )
     return OK
 

@@ -42,7 +42,7 @@ def wait_for_line(demo: Running, text: str) -> str:
         pytest.param(["demo", "apis"], "Drain: fastest and slowest API", marks=pytest.mark.prove),
     ],
 )
-def test_every_claim_of_the_demo_holds_and_it_leaves_nothing_behind(
+def test_every_check_of_the_demo_holds_and_it_leaves_nothing_behind(
     world: World, tmp_path: Path, arguments: list[str], measured: str
 ) -> None:
     done = world.spawn(*arguments, timeout=100)
@@ -199,10 +199,10 @@ def test_a_demo_that_goes_wrong_says_so_and_does_not_pass(world: World) -> None:
     assert relatives(world) == {}
 
 
-def test_a_claim_that_does_not_hold_is_remembered(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_check_that_does_not_hold_is_remembered(capsys: pytest.CaptureFixture[str]) -> None:
     screen = DemoScreen()
-    screen.claim("the sky is blue", True)
-    screen.claim("the moon is near", False, "measured 384400 km")
+    screen.check("the sky is blue", True)
+    screen.check("the moon is near", False, "measured 384400 km")
     screen.end(1.0, "and so on")
 
     shown = capsys.readouterr().out

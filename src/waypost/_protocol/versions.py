@@ -25,8 +25,8 @@ Its rules are:
 
 - A secured registry records the order in which services first register on a Consul node, and uses
   that order to resolve duplicate ids. A lock session stores the service of each of its checks.
-- In a secured registry, a claimed incarnation does not raise the shared counter. Raising the
-  cluster to this version repairs a counter that an earlier claim exhausted.
+- In a secured registry, a requested incarnation does not raise the shared counter. Raising the
+  cluster to this version repairs a counter that an earlier request exhausted.
 - The outcomes that are saved to deduplicate writes expire (see ``deduplication.EXPIRY_MS``). They
   are also bounded in bytes, evicted fairly, and removed when their identity is revoked. The
   sequence numbers of its writes stay until they expire, so that a retry takes no effect.

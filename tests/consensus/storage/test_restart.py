@@ -299,7 +299,7 @@ def test_entries_read_after_a_failed_fsync_are_durable() -> None:
     disk.fail("sync")
     with pytest.raises(Exception, match="failed"):
         wal.write([scribe.append(payload(900, 50))])
-    disk.kill()  # the process dies, the cache lives on and claims to be clean
+    disk.kill()  # the process dies, the cache lives on and is marked clean
 
     _, boot = opened(disk)
     disk.crash(lambda n: 1)  # lose all that is not durable

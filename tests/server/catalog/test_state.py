@@ -192,7 +192,7 @@ def test_a_known_incarnation_is_accepted_where_none_is_held() -> None:
     assert [change.kind for change in feed.changes] == ["up"]
 
 
-def test_a_claimed_incarnation_is_below_every_life_that_is_given_later() -> None:
+def test_a_requested_incarnation_is_below_every_life_that_is_given_later() -> None:
     feed = Feed()
     feed.one(Register(instance(incarnation=700)))
     feed.one(Deregister("orders", "i-1"))
@@ -201,15 +201,15 @@ def test_a_claimed_incarnation_is_below_every_life_that_is_given_later() -> None
 
 
 @pytest.mark.parametrize("held", [False, True])
-@pytest.mark.parametrize("claimed", [2**53, 2**64 - 1])
+@pytest.mark.parametrize("requested", [2**53, 2**64 - 1])
 def test_an_incarnation_that_nobody_can_have_been_given_is_refused(
-    claimed: int, held: bool
+    requested: int, held: bool
 ) -> None:
     feed = Feed()
     if held:
         feed.one(Register(instance()))
 
-    refusal = feed.refused(Register(instance(incarnation=claimed)))
+    refusal = feed.refused(Register(instance(incarnation=requested)))
 
     assert refusal.code == "invalid"
     assert "incarnation" in refusal.message
@@ -223,7 +223,7 @@ def test_a_negative_incarnation_is_refused() -> None:
     assert feed.refused(Register(instance(incarnation=-1))).code == "superseded"
 
 
-def test_the_highest_claim_still_leaves_new_lives_to_give() -> None:
+def test_the_highest_requested_incarnation_still_leaves_new_lives_to_give() -> None:
     feed = Feed()
     feed.one(Register(instance(incarnation=2**53 - 1)))
 
@@ -889,7 +889,7 @@ def test_a_new_life_is_not_drained_by_what_was_said_to_the_old_one() -> None:
     assert feed.record().health == "passing"
 
 
-def test_claim_does_not_raise_the_counter_of_a_secured_registry() -> None:
+def test_requested_incarnation_does_not_raise_the_counter_of_a_secured_registry() -> None:
     feed = Feed()
     feed.one(Secure("fingerprint"))
     feed.one(Register(instance(incarnation=2**52)))

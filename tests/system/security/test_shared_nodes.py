@@ -178,7 +178,7 @@ async def test_alias_in_dns_order_needs_a_grant_for_the_namespace(
     await prefixed.put("/api/v1/services/order-x/instances/x", body, 403)
 
 
-async def test_highest_claim_gets_a_new_incarnation(server: Mounted) -> None:
+async def test_highest_requested_incarnation_is_replaced(server: Mounted) -> None:
     billing = await Tenant.create(server, "billing")
     async with connected(server.server, billing.token) as peer:
         await peer.write(Register(Instance("billing", "b", "127.6.6.6", 1, incarnation=2**53 - 1)))

@@ -40,17 +40,17 @@ async def run_agents_scenario(
         urls = await _wait_for_urls(http, 2)
         screen.narrate(f"GET /v0.1/servers lists {' and '.join(urls)}")
         found = await http.post("/search", json={"query": {"text": "replica name"}})
-        screen.claim(
+        screen.check(
             "An Agentic Resource Discovery (ARD) search also finds the server",
             len(found.json()["results"]) == 1,
         )
-        screen.claim(
+        screen.check(
             "Each URL reaches a different replica", await _call_each(urls) == set(REPLICAS)
         )
         processes.kill(first)
         screen.narrate(f"kill -9 {first.process.pid}")
         urls = await _wait_for_urls(http, 1)
-        screen.claim(
+        screen.check(
             "Only the surviving replica is listed", await _call_each(urls) == {second.name}
         )
         screen.narrate(f"kill -9 {second.process.pid}")

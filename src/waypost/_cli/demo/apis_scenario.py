@@ -196,7 +196,7 @@ class _ApisScenario:
             ],
         )
         await asyncio.gather(*map(self._look_through, APIS))
-        screen.claim(
+        screen.check(
             f"All {len(APIS)} client processes are running and see no instances yet",
             not any(client.now for client in self._clients.values()),
         )
@@ -215,7 +215,7 @@ class _ApisScenario:
         screen = self._screen
         places = {name: place for place, name in self._names.items() if ":" in place}
         responses = {name: await asyncio.to_thread(_call, at) for name, at in places.items()}
-        screen.claim(
+        screen.check(
             "Each provider responds with its name at the registered address",
             responses == {name: name for name in PROVIDERS},
             f"the responses were {responses}",
@@ -225,7 +225,7 @@ class _ApisScenario:
         name = f"{SERVICE}.service.waypost"
         lines = await self._run("dig", f"@{host}", "-p", str(port), "+short", "SRV", name)
         if lines is not None:
-            screen.claim(
+            screen.check(
                 "dig returns the ports of all three providers",
                 sorted(x.split()[2] for x in lines) == ports,
             )
@@ -233,7 +233,7 @@ class _ApisScenario:
         lines = await self._run("curl", "-s", url)
         if lines is not None:
             output = "".join(lines)
-            screen.claim(
+            screen.check(
                 "curl returns the same ports", all(f'"Port":{each},' in output for each in ports)
             )
 
@@ -311,7 +311,7 @@ class _ApisScenario:
     def _first(self, api: DemoApi, wanted: Names, began: float) -> float | None:
         return self._clients[api].first(wanted, began)
 
-    def _show(self, took: dict[DemoApi, float | None], claim: str) -> None:
+    def _show(self, took: dict[DemoApi, float | None], text: str) -> None:
         rows = [
             (
                 api.name,
@@ -327,7 +327,7 @@ class _ApisScenario:
             for api, ms in took.items()
             if ms is None
         ]
-        self._screen.claim(claim, not blind, f"after {SEEN_S_MAX:g} s, {'; '.join(blind)}")
+        self._screen.check(text, not blind, f"after {SEEN_S_MAX:g} s, {'; '.join(blind)}")
 
     async def _look_through(self, api: DemoApi) -> None:
         actor = await self._processes.start_program(

@@ -139,12 +139,12 @@ class _ClusterScenario:
         began = time.monotonic()
         await asyncio.sleep(WATCHED_S)
         shares = self._traffic.shares_since(began)
-        self._screen.claim(
+        self._screen.check(
             "One consumer calls two providers while the cluster commits "
             f"{self._writer.rate(WINDOW_S):.0f} writes/s, each stored on at least two nodes",
             len(shares) == 2 and not self._writer.failed,
         )
-        self._screen.claim_no_failure(self._traffic, "during this step", began)
+        self._screen.check_no_failure(self._traffic, "during this step", began)
 
     async def _kill_the_leader(self) -> None:
         screen, writer = self._screen, self._writer
@@ -158,12 +158,12 @@ class _ClusterScenario:
         await until(lambda: writer.has_response_since(killed + LOOK_S), "an acknowledged write")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(killed)
-        screen.claim(
+        screen.check(
             f"Node {state.leader} is the new leader, and writes paused for {gap_s * 1000:.0f} ms",
             gap_s < GAP_S_MAX and state.leader != before.leader,
         )
         screen.measured("Write pause after killing the leader", f"{gap_s * 1000:.0f} ms")
-        await self._claim_nothing_lost(killed)
+        await self._check_nothing_lost(killed)
         began = time.monotonic()
         await self._start_member(before.leader)
         await self._until_members("abc")
@@ -182,19 +182,19 @@ class _ClusterScenario:
         screen.narrate(f"The switch completed in {(done - began) * 1000:.0f} ms")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(began)
-        screen.claim(
+        screen.check(
             f"Epoch {state.epoch} ({state.engine}) replaced epoch {before.epoch} "
             f"({before.engine}), and node {state.leader} is the leader",
             state.engine == engine and state.epoch == before.epoch + 1,
         )
-        screen.claim(
+        screen.check(
             f"The longest pause between acknowledged writes was {gap_s * 1000:.0f} ms",
             0 < gap_s < GAP_S_MAX,
         )
         screen.measured(
             f"Write pause when switching from {before.engine} to {engine}", f"{gap_s * 1000:.0f} ms"
         )
-        await self._claim_nothing_lost(began)
+        await self._check_nothing_lost(began)
 
     async def _replace_a_lost_disk(self) -> None:
         screen, processes = self._screen, self._processes
@@ -212,13 +212,13 @@ class _ClusterScenario:
         state = await self._until_members("".join(sorted(self._members)))
         shown = ms_since(began)
         self._show(state)
-        screen.claim(
+        screen.check(
             f"The members are {', '.join(sorted(self._members))}, and the replacement took {shown}",
             state.epoch == before.epoch + 1,
         )
         screen.measured("Time to replace a lost node", shown)
         await asyncio.sleep(WATCHED_S / 2)
-        await self._claim_nothing_lost(began)
+        await self._check_nothing_lost(began)
 
     async def _account(self) -> None:
         screen, writer, watcher = self._screen, self._writer, self._watcher
@@ -228,13 +228,13 @@ class _ClusterScenario:
         await until(lambda: watcher.has_seen(acknowledged), "the watcher to receive all writes")
         held = [await self._held_at(name) for name in sorted(self._members)]
         lost = [name for name in acknowledged if not all(name in each for each in held)]
-        screen.claim(
+        screen.check(
             f"All {len(acknowledged)} acknowledged writes are readable on each of the three nodes",
             not lost,
             f"{len(lost)} missing",
         )
         violations = watcher.violations(acknowledged)
-        screen.claim(
+        screen.check(
             "A watcher received every write exactly once and in order",
             not violations,
             violations,
@@ -244,16 +244,16 @@ class _ClusterScenario:
 
     # Helpers
 
-    async def _claim_nothing_lost(self, began: float) -> None:
+    async def _check_nothing_lost(self, began: float) -> None:
         acknowledged = set(self._writer.acknowledged)
         result = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
         lost = acknowledged - {record.instance.id for record in result.records}
-        self._screen.claim(
+        self._screen.check(
             f"All {len(acknowledged)} acknowledged writes are present, and no write failed",
             not lost and not self._writer.failed,
             "; ".join([f"{len(lost)} lost", *self._writer.failed[:1]]),
         )
-        self._screen.claim_no_failure(self._traffic, "during this step", began)
+        self._screen.check_no_failure(self._traffic, "during this step", began)
 
     async def _held_at(self, name: str) -> set[str]:
         async with waypost.connect(self._addresses[name], cache_dir=None) as registry:

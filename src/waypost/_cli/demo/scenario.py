@@ -111,11 +111,11 @@ class _Scenario:
         began = time.monotonic()
         await asyncio.sleep(WATCHED_S)
         shares = self._traffic.shares_since(began)
-        self._screen.claim(
+        self._screen.check(
             "Calls are spread evenly over both providers: " + _shown(shares),
             len(shares) == 2 and min(shares.values()) >= SHARE_MIN,
         )
-        self._claim_no_failure("in normal operation", began)
+        self._check_no_failure("in normal operation", began)
 
     async def _kill_a_provider(self) -> None:
         screen, processes, traffic = self._screen, self._processes, self._traffic
@@ -126,7 +126,7 @@ class _Scenario:
         await until(lambda: victim.name not in self._usable(), "the consumer to detect the failure")
         noticed = time.monotonic()
         shown = f"{(noticed - killed) * 1000:.0f} ms"
-        screen.claim(
+        screen.check(
             f"The consumer stopped calling {victim.name} after {shown}",
             noticed - killed < NOTICED_S_MAX,
         )
@@ -136,9 +136,9 @@ class _Scenario:
         failed = sum(bool(sample.error) for sample in meanwhile)
         screen.narrate(f"{failed} of {len(meanwhile)} calls failed during that time")
         screen.measured("Calls that failed during that time (without retries)", str(failed))
-        self._claim_no_failure("after that", noticed)
+        self._check_no_failure("after that", noticed)
         shares = traffic.shares_since(noticed)
-        screen.claim(f"All traffic now goes to {other.name}", list(shares) == [other.name])
+        screen.check(f"All traffic now goes to {other.name}", list(shares) == [other.name])
         await until(lambda: victim.name not in self._known(), "the provider to be deregistered")
         screen.narrate(
             f"The registry deregistered {victim.name} {s_since(killed)} after the kill (the grace "
@@ -167,25 +167,25 @@ class _Scenario:
         await until(lambda: self._service.source == "cache", "the consumer to detect the failure")
         await asyncio.sleep(WATCHED_S)
         shares = traffic.shares_since(killed)
-        screen.claim(
+        screen.check(
             f"Traffic continues using the cached instances: {_shown(shares)}",
             len(shares) == len(self._providers) and min(shares.values()) >= SHARE_MIN,
         )
         result = await self._registry.resolve(SERVICE)
-        screen.claim(
+        screen.check(
             f"Lookups report their source and age: {result.source}, {result.age:.1f} s old",
             result.source == "cache" and len(result.records) == len(self._providers),
         )
         await self._restart_the_registry()
         screen.measured("Registry downtime", s_since(killed))
-        self._claim_no_failure("while the registry was down", killed)
+        self._check_no_failure("while the registry was down", killed)
 
         after, found = await self._registry.status(), await self._instances()
-        screen.claim(
+        screen.check(
             f"No data was lost (revision {before.revision} before the kill, {after.revision} now)",
             after.revision >= before.revision and after.cluster == before.cluster,
         )
-        screen.claim("Both instances survived without a restart", known == found)
+        screen.check("Both instances survived without a restart", known == found)
         screen.measured(
             "Instances lost when the registry was killed", f"{len(known - found)} of {len(known)}"
         )
@@ -195,11 +195,11 @@ class _Scenario:
         )
         looked = time.monotonic()
         await asyncio.sleep(LEASE_S + 0.5)
-        screen.claim(
+        screen.check(
             "Both providers reconnected automatically and are still registered",
             known == await self._instances() and len(self._usable()) == len(known),
         )
-        self._claim_no_failure("after the restart", looked)
+        self._check_no_failure("after the restart", looked)
 
     async def _restart_the_registry(self) -> None:
         screen = self._screen
@@ -225,7 +225,7 @@ class _Scenario:
         began = time.monotonic()
         drained = await self._registry.drain(SERVICE, leaving.name)
         shown = ms_since(began)
-        screen.claim(
+        screen.check(
             f"{drained.watchers - drained.unseen} of {drained.watchers} watchers confirmed the "
             f"drain within {shown}",
             drained.unseen == 0 and drained.watchers > 0,
@@ -239,11 +239,11 @@ class _Scenario:
         code = await self._processes.dismiss(leaving)
         await until(lambda: leaving.name not in self._known(), "the provider to be deregistered")
         await asyncio.sleep(WATCHED_S / 2)
-        screen.claim(
+        screen.check(
             f"{leaving.name} received no calls after the drain and exited cleanly",
             code == 0 and not _of(traffic, leaving, done),
         )
-        self._claim_no_failure("during the drain", began)
+        self._check_no_failure("during the drain", began)
 
     # Helpers
 
@@ -280,8 +280,8 @@ class _Scenario:
         except Unavailable:
             return False
 
-    def _claim_no_failure(self, when: str, began: float) -> None:
-        self._screen.claim_no_failure(self._traffic, when, began)
+    def _check_no_failure(self, when: str, began: float) -> None:
+        self._screen.check_no_failure(self._traffic, when, began)
 
 
 def _of(traffic: Traffic, provider: DemoProcess, began: float) -> list[Sample]:

@@ -41,7 +41,7 @@ class DemoScreen:
     def __init__(self) -> None:
         self._console = Console(highlight=False, soft_wrap=True)
         self._measured: list[tuple[str, str]] = []
-        self.claims = 0
+        self.checks = 0
         self.broken: list[str] = []
         """The descriptions of the failed checks."""
 
@@ -54,19 +54,19 @@ class DemoScreen:
         """Print a progress message."""
         self._console.print(f"  {text}", markup=False)
 
-    def claim(self, text: str, holds: bool, why_not: str = "") -> None:
+    def check(self, text: str, holds: bool, why_not: str = "") -> None:
         """Print and record the result of a check. ``why_not`` is shown only if the check failed."""
-        self.claims += 1
+        self.checks += 1
         if holds:
             self._console.print(f"  [green]ok[/]  {text}")
             return
         self.broken.append(f"{text} ({why_not})" if why_not else text)
         self._console.print(f"  [bold red]FAILED[/]  {self.broken[-1]}")
 
-    def claim_no_failure(self, traffic: Traffic, when: str, began: float) -> None:
+    def check_no_failure(self, traffic: Traffic, when: str, began: float) -> None:
         """Check that calls were made since ``began`` and that none of them failed."""
         calls, failures = traffic.since(began), traffic.failures_since(began)
-        self.claim(
+        self.check(
             f"No calls failed {when} ({len(calls)} calls)",
             bool(calls) and not failures,
             f"{len(failures)} failed, starting with {failures[-1].error}" if failures else "",
@@ -111,8 +111,8 @@ class DemoScreen:
         self._console.print()
         for text in self.broken:
             self._console.print(f"FAILED: {text}", style="bold red", markup=False)
-        held = self.claims - len(self.broken)
-        self._console.print(f"{held} of {self.claims} checks passed in {seconds:.0f} s.")
+        held = self.checks - len(self.broken)
+        self._console.print(f"{held} of {self.checks} checks passed in {seconds:.0f} s.")
         self._console.print(then, markup=False)
 
 

@@ -2,8 +2,8 @@
 
 Instance incarnations and session attachments come from one counter, as ``max(serial + 1, index)``.
 The result is usually the index of the log entry and is never reused. After a data loss, clients
-claim incarnations that the counter has not reached. In an open registry, such a claim raises the
-counter. In a secured one, it affects only its own instance, because all identities share the
+request incarnations that the counter has not reached. In an open registry, such a request raises
+the counter. In a secured one, it affects only its own instance, because all identities share the
 counter.
 
 Registering with checks is a separate command. Plain registrations thus have no extra cost, and an
@@ -39,20 +39,20 @@ from waypost.model import InstanceId, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
 INCARNATION_MAX = 2**53 - 1
-"""The highest incarnation that a client may claim.
+"""The highest incarnation that a client may request.
 
 All JSON parsers represent integers up to this value exactly (RFC 8259, section 6).
 """
 ASSIGNED_MAX = 2**54
 """An upper bound on the incarnation of any registered instance.
 
-Cluster versions before 3 assigned numbers above ``INCARNATION_MAX`` after a claim of that value.
-Requests must be able to name these incarnations.
+Cluster versions before 3 assigned numbers above ``INCARNATION_MAX`` after a client requested that
+value. Requests must be able to name these incarnations.
 """
-CLAIM_MAX = 2**52
-"""The highest incarnation that a client may claim, unless the instance already has it.
+REQUESTED_MAX = 2**52
+"""The highest incarnation that a client may request, unless the instance already has it.
 
-The upper half of the range stays free, so that a claim cannot exhaust the counter.
+The upper half of the range stays free, so that a client cannot exhaust the counter.
 """
 _REPAIRED_SERIAL = 2**48
 """The value of a repaired counter. No registry reaches it by counting, so no number is reused."""
@@ -84,7 +84,7 @@ def register(catalog: Catalog, command: Register) -> Outcome:
     elif not 0 < incarnation <= catalog.serial:
         if not 0 < incarnation <= INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
-        _accept_claim(catalog, incarnation)
+        _accept_requested(catalog, incarnation)
     given = replace(given, service=service.name, incarnation=incarnation)
     health, why = command.health, command.why
     if given.node:
@@ -121,7 +121,7 @@ def _register_again(
     elif incarnation > max(catalog.serial, held.incarnation):
         if incarnation > INCARNATION_MAX:
             return _invalid_incarnation(incarnation)
-        _accept_claim(catalog, incarnation)
+        _accept_requested(catalog, incarnation)
     given = replace(given, incarnation=incarnation)
     # If the new metadata equals the stored metadata, reuse the stored dict. The new dict may have a
     # different key order, which would change the encoded record.
@@ -151,23 +151,23 @@ def _register_again(
     return incarnation
 
 
-def _accept_claim(catalog: Catalog, incarnation: int) -> None:
-    """Advance the counter after a client claimed an incarnation above it."""
+def _accept_requested(catalog: Catalog, incarnation: int) -> None:
+    """Advance the counter after a client requested an incarnation above it."""
     if catalog.isolates_tenants:
-        # A node claims the next serial number when an instance changes its address. Use that number
-        # up, so that it is not assigned again.
+        # A node requests the next serial number when an instance changes its address. Use that
+        # number up, so that it is not assigned again.
         catalog.next_serial()
     else:
         catalog.serial = incarnation
 
 
 def repair_serial(catalog: Catalog) -> None:
-    """Lower a counter that a client's claim has raised to the end of its range.
+    """Lower a counter that a requested incarnation has raised to the end of its range.
 
     Instances keep their incarnations. Attachments and identity generations are only compared for
     equality, so the order does not matter for them.
     """
-    if catalog.serial > CLAIM_MAX // 2:
+    if catalog.serial > REQUESTED_MAX // 2:
         catalog.serial = _REPAIRED_SERIAL
 
 

@@ -89,21 +89,21 @@ def run_as_owner(
     owners = catalog.owners
     if changes_no_share(owners, acts_for.name, [command]):
         return run(catalog, command)
-    claims = _claims(catalog, acts_for.name, command)
+    charges = _charges(catalog, acts_for.name, command)
     if catalog.version >= V3:
-        for thing, share in claims.items():
+        for thing, share in charges.items():
             share.bytes += _extra_bytes(thing, share)
     if acts_for.quota is None:
-        claims = _without_takeovers(catalog, claims)
-    elif claims and (refused := owners.excess(claims, acts_for.quota)):
+        charges = _without_takeovers(catalog, charges)
+    elif charges and (refused := owners.excess(charges, acts_for.quota)):
         return refused
     settings = _settings_of(command) if catalog.version >= V3 else []
     if settings and acts_for.quota and (refused := owners.overrun(acts_for.name, acts_for.quota)):
         return refused
-    before = [_find(catalog, thing) for thing in claims]
+    before = [_find(catalog, thing) for thing in charges]
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
-        for (thing, share), was in zip(claims.items(), before, strict=True):
+        for (thing, share), was in zip(charges.items(), before, strict=True):
             # A conditional key write that fails is not reported as a refusal. Update the owner of a
             # key only if the key actually changed.
             if thing[0] != KEY or _find(catalog, thing) is not was:
@@ -165,7 +165,7 @@ def _recount(catalog: Catalog, thing: Thing, owner: str) -> None:
         share = Share(owner, 0, len(checks), _ROW_BYTES + size)
     else:
         checks = [state.check for state in catalog.checks.own(thing)]
-        share = _claim_of_instance(owner, catalog.services.record(thing).instance, checks)[thing]
+        share = _charge_of_instance(owner, catalog.services.record(thing).instance, checks)[thing]
     share.bytes += _extra_bytes(thing, share)
     catalog.owners.put(thing, share)
 
@@ -181,16 +181,16 @@ def release_what_ended(catalog: Catalog) -> None:
             catalog.owners.release(thing)
 
 
-def _claims(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
+def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
     """Return the quota usage of each resource that the command writes, assuming it succeeds."""
     match command:
         case Register(instance):
             checks = [state.check for state in catalog.checks.own((instance.service, instance.id))]
-            return _claim_of_instance(name, instance, checks)
+            return _charge_of_instance(name, instance, checks)
         case RegisterChecked(Register(instance)):
-            return _claim_of_instance(name, instance, command.checks)
+            return _charge_of_instance(name, instance, command.checks)
         case PutCheck() | DropCheck():
-            return _claim_of_check(catalog, name, command)
+            return _charge_of_check(catalog, name, command)
         case PutKey() | Transact():
             puts = command.operations if isinstance(command, Transact) else [command]
             return {
@@ -218,14 +218,14 @@ def _extra_bytes(thing: Thing, share: Share) -> int:
     return len(name.encode()) if kind == SESSION else share.checks * OUTPUT_BYTES_MAX
 
 
-def _claim_of_instance(
+def _charge_of_instance(
     name: str, instance: Instance, checks: Sequence[Check]
 ) -> dict[Thing, Share]:
     size = _ROW_BYTES + sum(len(_encode(each)) for each in (instance, *checks))
     return {(instance.service, instance.id): Share(name, 1, len(checks), size)}
 
 
-def _claim_of_check(
+def _charge_of_check(
     catalog: Catalog, name: str, command: PutCheck | DropCheck
 ) -> dict[Thing, Share]:
     """Return the quota usage of an instance after one of its checks is added or removed.
@@ -245,16 +245,16 @@ def _claim_of_check(
     else:
         checks.pop(command.check_id, None)
     owner = name if share is None else share.owner
-    return _claim_of_instance(owner, record.instance, list(checks.values()))
+    return _charge_of_instance(owner, record.instance, list(checks.values()))
 
 
-def _without_takeovers(catalog: Catalog, claims: dict[Thing, Share]) -> dict[Thing, Share]:
+def _without_takeovers(catalog: Catalog, charges: dict[Thing, Share]) -> dict[Thing, Share]:
     """Adjust the quota charges of an admin's write so that existing resources keep their owner.
 
     Otherwise, revoking an admin would also remove every instance that the admin had edited.
     """
     retained: dict[Thing, Share] = {}
-    for thing, share in claims.items():
+    for thing, share in charges.items():
         before = catalog.owners.owned.get(thing)
         if before is not None:
             retained[thing] = msgspec.structs.replace(share, owner=before.owner)

@@ -616,11 +616,11 @@ class _Loader:
             len(catalog.sessions),
             len(catalog.origins),
         )
-        claimed = (head.services, head.instances, head.sessions, head.clients)
-        if found != claimed:
+        declared = (head.services, head.instances, head.sessions, head.clients)
+        if found != declared:
             raise _damaged(
                 f"the counts of services, instances, sessions and clients are {found}, but its "
-                f"header declares {claimed}"
+                f"header declares {declared}"
             )
         if self._check_rows != head.check_rows:
             raise _damaged(
@@ -629,8 +629,8 @@ class _Loader:
             )
         if self._orphans != services.orphan_count:
             raise _damaged("its list of orphans does not match its records")
-        self._check_keyspace(claimed=head.has_keyspace)
-        self._check_access(claimed=head.version > VERSION)
+        self._check_keyspace(is_declared=head.has_keyspace)
+        self._check_access(is_declared=head.version > VERSION)
         if head.version < VERSION_WITH_HISTORY:
             catalog.history.begin_after(head.revision, head.now_ms)
         elif not self._has_history:
@@ -754,9 +754,9 @@ class _Loader:
                     )
                 keys.restore_pair(pair)
 
-    def _check_keyspace(self, *, claimed: bool) -> None:
+    def _check_keyspace(self, *, is_declared: bool) -> None:
         keyspace = self._keyspace
-        if claimed != (keyspace is not None):
+        if is_declared != (keyspace is not None):
             raise _damaged("its header and its keyspace contradict each other")
         found = len(self._catalog.keys), self._keyspace_rows
         if keyspace is not None and found != (keyspace.pairs, keyspace.rows):
@@ -765,10 +765,10 @@ class _Loader:
                 f"declares {(keyspace.pairs, keyspace.rows)}"
             )
 
-    def _check_access(self, *, claimed: bool) -> None:
+    def _check_access(self, *, is_declared: bool) -> None:
         table, access = self._catalog.identities, self._access
         found = -1 if access is None else access.identities
-        if claimed != (access is not None) or found not in (-1, len(table.by_name)):
+        if is_declared != (access is not None) or found not in (-1, len(table.by_name)):
             raise _damaged("some of its identities are missing")
         if access is not None:
             if access.owned != len(self._catalog.owners.owned):

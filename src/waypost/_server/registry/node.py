@@ -127,7 +127,7 @@ class Node:
         self.problems.add(self.connection_tracker.problems, is_private=True)
         if self.audit_trail is not None:
             self.problems.add(self.audit_trail.problems)
-        self.claimed_revision = (0, 0)
+        self.reported_revision = (0, 0)
         """A revision that a client reported but this node had not reached, and the report time."""
 
     # Start and stop
@@ -337,8 +337,8 @@ class Node:
 
     def note_seen_by_client(self, revision: Revision) -> None:
         """Record a revision that a client has seen, to detect that the log was rolled back."""
-        if revision > self.catalog.revision and not self.claimed_revision[0]:
-            self.claimed_revision = revision, self.clock()
+        if revision > self.catalog.revision and not self.reported_revision[0]:
+            self.reported_revision = revision, self.clock()
 
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until every entry committed before this call has been applied on this node."""

@@ -13,7 +13,7 @@ In a cluster with a secret, no data from a peer is decoded until the peer has au
 the secret changes, the new link is established before the old link is closed, so no frames are
 lost.
 
-In an open cluster, any program can claim to be a peer. If the incomplete frames of all peers exceed
+In an open cluster, any program can connect as a peer. If the incomplete frames of all peers exceed
 ``UNFINISHED_BYTES_MAX``, the unexpected peer with the most buffered data is disconnected.
 
 This module does not interpret the contents of the frames.

@@ -64,9 +64,9 @@ _RECORD_HEAD_BYTES: Final = 5
 """The size of a TLS record header (RFC 8446, section 5.1)."""
 
 Rank = Literal["node", "client", "unauthenticated"]
-"""The type of client, as claimed in the TLS ClientHello message.
+"""The type of client, as declared in the TLS ClientHello message.
 
-The claim is not verified, so it is only used to select a queue for the handshake.
+The type is not verified, so it is only used to select a queue for the handshake.
 """
 
 

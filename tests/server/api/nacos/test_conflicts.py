@@ -19,7 +19,7 @@ def weights(world: World) -> list[float | None]:
     return [each.instance.weight for each in world.records("web")]
 
 
-async def test_a_connection_deregisters_only_its_own_claim_to_an_address(world: World):
+async def test_a_connection_deregisters_only_its_own_registration_of_an_address(world: World):
     old, new = await sharing(world)
     before = world.records("web")
     for _ in range(2):

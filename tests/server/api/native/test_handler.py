@@ -122,7 +122,7 @@ BROKEN = {
     "the wrong type": b"\x91\x07",
     "not UTF-8": b"\x91\xa2\xff\xfe",
     "something after it": b"\x91\xa6orders\x00",
-    "an array that claims four thousand million items": b"\xdd\xff\xff\xff\xff",
+    "an array that declares four thousand million items": b"\xdd\xff\xff\xff\xff",
     "a reserved byte": b"\xc1",
 }
 

@@ -34,7 +34,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.identities import Grants, Quota
 from waypost._server.catalog import speedups
 from waypost._server.catalog.apply import apply_entry, run_encoded
-from waypost._server.catalog.instances import CLAIM_MAX
+from waypost._server.catalog.instances import REQUESTED_MAX
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.operations.incarnations import with_new_incarnation
@@ -216,7 +216,7 @@ def test_its_limits_are_those_of_the_python_code(beyond: int) -> None:
         {"tags": ("",) * (TAGS_MAX + beyond)},
         {"tags": ("x", text(TAGS_CHARS_MAX - 1))},
         {"ports": {text(TEXT_CHARS_MAX): 1}},
-        {"incarnation": CLAIM_MAX + beyond},
+        {"incarnation": REQUESTED_MAX + beyond},
         {"host": text(HOST_CHARS_MAX)},
         *({name: text(TEXT_CHARS_MAX)} for name in ("zone", "version", "node")),
         *({name: "x"[beyond:]} for name in ("service", "id", "host")),

@@ -103,7 +103,7 @@ async def test_client_that_has_seen_a_later_revision_raises_a_warning(
     async with member(settings) as a, member(settings, "b") as b:
         Monitor(a.node)
         a.node.note_seen_by_client(await b.register(1))
-        await until(lambda: not a.node.problems.current() and not a.node.claimed_revision[0])
+        await until(lambda: not a.node.problems.current() and not a.node.reported_revision[0])
 
         a.node.note_seen_by_client(100)
         await until(lambda: [each.subject for each in a.node.problems.current()] == ["rollback"])

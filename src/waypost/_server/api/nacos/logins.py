@@ -34,8 +34,8 @@ def login_token(node: Node, identity: str, token_hash: bytes) -> str:
 
     The login token becomes invalid when the access token with hash ``token_hash`` is revoked.
     """
-    claim = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S}"
-    return f"{claim}.{_signature(_keys(node)[0], token_hash, claim)}"
+    payload = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S}"
+    return f"{payload}.{_signature(_keys(node)[0], token_hash, payload)}"
 
 
 def is_login_token(token: str) -> bool:
@@ -50,11 +50,11 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
     has expired, return ``(UNKNOWN_TOKEN_HASH, 0)``.
     """
     if found := _FORM.fullmatch(token):
-        claim, name, ends_s, signature = found.groups()
+        payload, name, ends_s, signature = found.groups()
         identity = node.catalog.identities.by_name.get(unquote(name))
         if identity is not None and (ends_ms := int(ends_s) * 1000) > node.wall_ms():
             for key, credential in itertools.product(_keys(node), identity.credentials):
-                if hmac.compare_digest(signature, _signature(key, credential.sha256, claim)):
+                if hmac.compare_digest(signature, _signature(key, credential.sha256, payload)):
                     return credential.sha256, ends_ms
     return UNKNOWN_TOKEN_HASH, 0
 
@@ -72,5 +72,5 @@ def _keys(node: Node) -> list[bytes]:
     return node.operator_keys + ([] if previous is None else [previous.operator_key])
 
 
-def _signature(key: bytes, token_hash: bytes, claim: str) -> str:
-    return hmac.digest(key + token_hash, f"nacos login {claim}".encode(), "sha256")[:16].hex()
+def _signature(key: bytes, token_hash: bytes, payload: str) -> str:
+    return hmac.digest(key + token_hash, f"nacos login {payload}".encode(), "sha256")[:16].hex()

@@ -20,8 +20,8 @@ enum {
     COMMANDS_PER_WRITE_MAX = 4096,
 };
 
-/* Mirrors `CLAIM_MAX` in catalog/instances.py. */
-static const uint64_t CLAIM_MAX = UINT64_C(1) << 52;
+/* Mirrors `REQUESTED_MAX` in catalog/instances.py. */
+static const uint64_t REQUESTED_MAX = UINT64_C(1) << 52;
 
 /* Flags for the fields in which each character is allowed. */
 enum { IN_SERVICE = 1, IN_HOST = 2, IN_ID = 4, FIRST_IN_ID = 8 };
@@ -84,7 +84,7 @@ static bool is_valid(const Command *command, Span session) {
         && is_word(instance->host, HOST_CHARS_MAX, IN_HOST)
         && is_port(instance->port)
         && instance->weight <= WEIGHT_MAX
-        && instance->incarnation <= CLAIM_MAX
+        && instance->incarnation <= REQUESTED_MAX
         && instance->zone.size <= TEXT_CHARS_MAX
         && instance->version.size <= TEXT_CHARS_MAX
         && instance->node.size <= TEXT_CHARS_MAX

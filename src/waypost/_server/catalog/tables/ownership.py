@@ -85,13 +85,13 @@ class OwnerTable:
                 )
         return None
 
-    def excess(self, claims: dict[Thing, Share], quota: Quota) -> Refused | None:
-        """Return a refusal if the usage in ``claims`` would exceed the owner's quota.
+    def excess(self, charges: dict[Thing, Share], quota: Quota) -> Refused | None:
+        """Return a refusal if the usage in ``charges`` would exceed the owner's quota.
 
-        All entries in ``claims`` must have the same owner.
+        All entries in ``charges`` must have the same owner.
         """
-        more = Share(next(iter(claims.values())).owner)
-        for thing, share in claims.items():
+        more = Share(next(iter(charges.values())).owner)
+        for thing, share in charges.items():
             more.add(share)
             before = self.owned.get(thing)
             if before is not None and before.owner == share.owner:

@@ -139,8 +139,8 @@ class EtcdLog:
     async def start(self, found: Found) -> None:
         """Start following the log in etcd.
 
-        This delivers the entries that were already read into ``found``, claims this node's name in
-        etcd, and starts watching for new entries.
+        This delivers the entries that were already read into ``found``, takes over this node's
+        name in etcd, and starts watching for new entries.
         """
         self.base, self._registry_id = found.init.s, found.init.registry_id
         # Reset the position, in case an earlier call failed partway.
@@ -172,7 +172,7 @@ class EtcdLog:
                 await self.writer.give_back()
             except WaypostError as error:
                 log.info(
-                    "Could not release this node's name in etcd. The name remains claimed until "
+                    "Could not release this node's name in etcd. The name stays in use until "
                     "the node restarts: %s",
                     error,
                 )

@@ -43,7 +43,7 @@ The value is longer than a typical etcd leader election.
 NEVER: Final = 1 << 62
 """An etcd revision that no key will ever have."""
 _TAKE_OVER_ATTEMPTS: Final = 4
-"""The maximum number of attempts to claim the node name in etcd.
+"""The maximum number of attempts to take over the node name in etcd.
 
 If all attempts conflict, another process must be using the same name.
 """
@@ -122,10 +122,10 @@ class Writer:
             self.is_reachable, self.failure = False, str(error)
 
     async def take_over(self) -> None:
-        """Claim this node's name in etcd, so that older processes with that name cannot write."""
+        """Take over this node's name in etcd, so that older processes with it cannot write."""
         key = self.owner_key
         for attempt in range(_TAKE_OVER_ATTEMPTS):
-            # Delete any existing claim. It may belong to an earlier process, or to a previous
+            # Delete any existing owner key. It may belong to an earlier process, or to a previous
             # attempt that timed out.
             await self._client.delete(key)
             try:
@@ -138,8 +138,8 @@ class Writer:
                 self._created, self._version = response.header.revision, 1
                 return
         raise Superseded(
-            f"Another process keeps claiming the node name {self._node!r} in etcd. Give each node "
-            "a unique name."
+            f"Another process keeps taking over the node name {self._node!r} in etcd. Give each "
+            "node a unique name."
         )
 
     def check_owner(self, owner: rpc.KeyValue) -> None:

@@ -3,7 +3,7 @@
 Nacos identifies a service by a case-sensitive namespace, group and name. A DNS-compatible name in
 the default group has a *plain* form, such as ``orders``, or ``dev/orders`` in a namespace. Every
 name also has a *hashed* form, such as ``providers-hello-3f9a2c71``. The hashed form is used if
-there is no plain form or if another Nacos name has already claimed it.
+there is no plain form or if another Nacos name already uses it.
 
 Each instance stores its Nacos name in its metadata, so no mapping table is needed.
 """

@@ -75,18 +75,18 @@ class Monitor:
         node.on_tick.append(self._continue_scan)
         for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(source)
-        node.problems.add(self._check_claims)
+        node.problems.add(self._check_rollback)
         node.problems.add(self._check_services, is_private=True)
 
-    def _check_claims(self) -> Iterator[NodeProblem]:
+    def _check_rollback(self) -> Iterator[NodeProblem]:
         """Report a client that has seen a revision which the cluster has not reached.
 
         Clients are not trusted, so this is only a warning.
         """
         node, now_ns = self._node, self._node.clock()
-        revision, at_ns = node.claimed_revision
+        revision, at_ns = node.reported_revision
         if revision and at_ns < now_ns - (node.age_ms + 1) * 1_000_000:
-            node.claimed_revision = (0, 0)
+            node.reported_revision = (0, 0)
             if revision > node.revision:
                 self._lost_until_ns = now_ns + WINDOW_NS
         if now_ns < self._lost_until_ns and node.engine.status.engine == "etcd":

@@ -7,14 +7,14 @@ misses two cases:
 - A registration without checks keeps the existing checks, which would still probe the old process.
 
 A registration from a different address is therefore treated as a new process. The decision is
-written into the command, so nodes of all versions apply it identically. A claim of an
+written into the command, so nodes of all versions apply it identically. A request for an
 implausibly high incarnation is dropped in the same way, before it can raise the shared counter.
 """
 
 from msgspec.structs import replace
 
 from waypost._protocol.commands import Register, RegisterChecked
-from waypost._server.catalog.instances import CLAIM_MAX, INCARNATION_MAX, superseded
+from waypost._server.catalog.instances import INCARNATION_MAX, REQUESTED_MAX, superseded
 from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -40,11 +40,11 @@ def with_new_incarnation(
     """Assign a new incarnation and drop the old checks if the instance's address has changed."""
     register = command if isinstance(command, Register) else command.register
     given = register.instance
-    if given.incarnation > CLAIM_MAX and not _is_reached(catalog, given):
-        unclaimed = replace(register, instance=replace(given, incarnation=0))
+    if given.incarnation > REQUESTED_MAX and not _is_reached(catalog, given):
+        unnumbered = replace(register, instance=replace(given, incarnation=0))
         is_plain = isinstance(command, Register)
         return with_new_incarnation(
-            catalog, unclaimed if is_plain else replace(command, register=unclaimed)
+            catalog, unnumbered if is_plain else replace(command, register=unnumbered)
         )
     service = None if given.incarnation else catalog.services.by_name.get(given.service)
     row = None if service is None else service.rows.get(given.id)
@@ -65,6 +65,6 @@ def with_new_incarnation(
 
 
 def _is_reached(catalog: Catalog, instance: Instance) -> bool:
-    """Return True if the registered instance has the claimed incarnation or a newer one."""
+    """Return True if the registered instance has the requested incarnation or a newer one."""
     record = (catalog.service(instance.service) or {}).get(instance.id)
     return record is not None and record.instance.incarnation >= instance.incarnation
