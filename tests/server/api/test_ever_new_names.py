@@ -6,12 +6,13 @@ import logging
 import sys
 from collections import Counter, deque
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from types import FunctionType, ModuleType
 from unittest.mock import Mock
 
 import pytest
 from benchmarks.soak import rounds
+from tests.integrations.replicas import until
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol import name_caches
@@ -25,6 +26,7 @@ from waypost.errors import Unauthenticated
 from waypost.testing._controller import FakeClock
 
 ROUNDS = 20
+LEAK_MIN = ROUNDS // 2
 SHARED = type | ModuleType | asyncio.AbstractEventLoop | logging.Logger
 """Objects through which the search would reach the test runner."""
 BOUNDED = {
@@ -71,8 +73,8 @@ def sizes(root: object) -> Counter[str]:
     return counts
 
 
-async def churn(server: Mounted, clock: FakeClock, prefix: str) -> Counter[str]:
-    """Run the rounds, let their leftovers expire, and return the sizes of the node's tables."""
+async def churn(server: Mounted, clock: FakeClock, prefix: str) -> None:
+    """Run the rounds, and let their leftovers expire."""
     node, addresses = server.server.node, server.server.addresses
     with closing(rounds.Rounds(addresses)) as load:
         for number in range(ROUNDS + 3):
@@ -83,7 +85,6 @@ async def churn(server: Mounted, clock: FakeClock, prefix: str) -> Counter[str]:
                     await server.register("clock", "clock")
             await asyncio.to_thread(load.run, f"{prefix}{number}")
     assert list(load.results) == ["ok"]
-    return sizes(server.server)
 
 
 async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,10 +100,16 @@ async def test_no_table_grows_with_ever_new_names(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(module, name, value)
     clock = FakeClock()
     async with mounted(clock=clock, dns_port=0, xds_port=0) as server:
-        before = await churn(server, clock, "a")
-        after = await churn(server, clock, "b")
+        await churn(server, clock, "a")
+        before = sizes(server.server)
+        await churn(server, clock, "b")
 
-    assert {path: n for path, n in (after - before).items() if n >= ROUNDS // 2} == {}
+        def grown() -> dict[str, int]:
+            return {path: n for path, n in (sizes(server.server) - before).items() if n >= LEAK_MIN}
+
+        with suppress(TimeoutError):  # The node may still be closing the last round's streams.
+            await until(lambda: not grown(), 10)
+        assert grown() == {}
 
 
 async def test_usage_counters_of_revoked_identities_are_freed() -> None:
