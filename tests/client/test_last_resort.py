@@ -20,6 +20,7 @@ from waypost.errors import NoInstance, UnknownService
 from waypost.testing._registry import AsyncTemporaryRegistry
 
 EXPIRED_S = 60
+DELETE_CAS = {"Service": {"Verb": "delete-cas", "Node": "127.0.0.1", "Service": {"ID": "o-1"}}}
 
 
 @dataclass
@@ -176,6 +177,8 @@ async def test_instance_that_is_withdrawn_after_it_expired_is_dropped(
         ("agent/maintenance?enable=true&node=127.0.0.1", None),
         ("txn", [{"Service": {"Verb": "delete", "Node": "127.0.0.1", "Service": {"ID": "o-1"}}}]),
         ("txn", [{"Node": {"Verb": "delete", "Node": {"Node": "127.0.0.1"}}}]),
+        ("txn", [DELETE_CAS]),
+        ("txn", [{"Node": {"Verb": "delete-cas", "Node": {"Node": "127.0.0.1"}}}]),
     ],
 )
 async def test_consul_api_withdraws_an_expired_instance(
@@ -190,7 +193,43 @@ async def test_consul_api_withdraws_an_expired_instance(
     await until(lambda: not world.orders.instances)
 
 
-async def test_nacos_api_withdraws_an_expired_instance_that_is_disabled(world: World) -> None:
+async def test_consul_transaction_with_a_failed_guard_withdraws_nothing(world: World) -> None:
+    await world.expire()
+
+    async with httpx.AsyncClient(verify=False) as http:
+        guard = {"KV": {"Verb": "check-index", "Key": "missing", "Index": 1}}
+        await http.put(
+            f"http://{await world.registry.open_http()}/v1/txn", json=[guard, DELETE_CAS]
+        )
+
+    assert await core_of(world.operator).expired("orders")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("POST", "api/v1/services/orders/instances/o-1/weight", {"weight": 0}),
+        ("POST", "api/v1/services/orders/instances/o-1/checks/c/report", {"status": "critical"}),
+        ("PUT", "eureka/apps/ORDERS/o-1/status?value=OUT_OF_SERVICE", None),
+    ],
+)
+async def test_other_ways_to_drain_withdraw_an_expired_instance(
+    world: World, method: str, path: str, body: object
+) -> None:
+    await world.expire()
+    assert world.orders.pick().id == "o-1"
+
+    async with httpx.AsyncClient(verify=False) as http:
+        url = f"http://{await world.registry.open_http()}/{path}"
+        assert (await http.request(method, url, json=body)).status_code == 404
+
+    await until(lambda: not world.orders.instances)
+
+
+@pytest.mark.parametrize("change", [{"enabled": "false"}, {"weight": "0"}])
+async def test_nacos_api_withdraws_an_expired_instance_that_is_disabled(
+    world: World, change: dict[str, str]
+) -> None:
     host = {"serviceName": "stock", "ip": "127.0.0.1", "port": str(world.port)}
     stock = world.consumer.service("stock")
     async with httpx.AsyncClient(verify=False) as http:
@@ -201,7 +240,7 @@ async def test_nacos_api_withdraws_an_expired_instance_that_is_disabled(world: W
         await until(lambda: not stock.records)
         assert stock.instances
 
-        await http.put(url, params={**host, "enabled": "false"})
+        await http.put(url, params=host | change)
 
     await until(lambda: not stock.instances)
 

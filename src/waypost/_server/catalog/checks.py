@@ -202,9 +202,11 @@ def _owner(
     if command.node:
         return None
     service = catalog.services.by_name.get(command.service)
+    record = None if service is None else service.get(command.id)
+    if record is None and not isinstance(command, DropCheck) and command.status == "critical":
+        catalog.applied.withdrawn.append((command.service, command.id))
     if service is None:
         return unknown_service(command.service)
-    record = service.get(command.id)
     if record is None:
         return Refused(
             UnknownInstance.code,

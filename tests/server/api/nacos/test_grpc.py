@@ -11,6 +11,7 @@ import pytest
 from tests.server.api.nacos.peer import ports
 from tests.server.api.nacos.world import World, until
 
+from waypost._protocol.commands import Expire
 from waypost._server.interop.nacos.names import read_name
 
 
@@ -65,6 +66,18 @@ async def test_a_batch_replaces_only_what_its_connection_has_in_that_service(wor
         await peer.request("BatchInstanceRequest", serviceName="web", instances=hosts)
         assert await peer.find("web") == [*batch, 9]
     assert await peer.find("pay") == [8]
+
+
+async def test_empty_batch_withdraws_the_hosts_that_expired_earlier(world: World):
+    node = world.server.server.node
+    await (await world.connect()).register("web", 1)
+    (session,) = node.catalog.sessions
+    await world.server.registry.write([Expire(session.id, session.attachment)])
+    assert len(node.expired_instances) == 1
+
+    await (await world.connect()).request("BatchInstanceRequest", serviceName="web", instances=[])
+
+    assert not node.expired_instances
 
 
 async def test_all_instances_of_a_closed_connection_go_in_one_change(world: World):

@@ -235,7 +235,7 @@ class Call:
 
     async def withdraw(self, node: NodeName, service_id: str = "") -> None:
         """Stop the last-resort calls to an expired service, or to all expired ones on a node."""
-        await self.registry.withdraw_expired(
+        await self.registry.withdraw_on_node(
             node, lambda instance: service_id in ("", service_id_of(instance))
         )
 

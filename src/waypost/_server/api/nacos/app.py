@@ -238,8 +238,8 @@ class NacosApi(HttpApi[_Route]):
         name = given.name()
         before = await self._registrations.find_latest(name, given.host())
         if before is None:
-            if not given.host().enabled:
-                await self._registrations.withdraw(name, given.host())
+            if not (host := given.host()).enabled or host.weight == 0:
+                await self._registrations.withdraw(name, host)
             raise _unknown(given)
         await self._registrations.update(name, before, given.host(host_of(name, before)))
         return "ok"

@@ -144,6 +144,14 @@ class Registrations:
         commands += [Deregister(each.service, each.id) for each in gone]
         if commands:
             await self._write(commands)
+        if not hosts:
+            # Clients deregister a batch by sending an empty one. The hosts may have expired with an
+            # earlier connection, which cannot be told from the connections of other clients.
+            for each in name.services:
+                _, expired = await self._node.expired_instances.of(each)
+                await self._registry.withdraw(
+                    key_of(record) for record in expired if name_of(record.instance) == name
+                )
 
     async def deregister(self, name: NacosName, host: Host) -> None:
         """Deregister a host.
@@ -163,10 +171,7 @@ class Registrations:
 
     async def withdraw(self, name: NacosName, host: Host) -> None:
         """Stop consumers from calling an instance as a last resort after its lease has expired."""
-        for key in ((service, id_of(name, host)) for service in name.services):
-            if key in self._node.expired_instances:
-                with contextlib.suppress(UnknownInstance, UnknownService):
-                    await self._registry.deregister(*key)
+        await self._registry.withdraw((service, id_of(name, host)) for service in name.services)
 
     async def remove_unless_alive(self, record: Record) -> None:
         """Deregister an instance whose session may belong to a connection on another node.

@@ -9,7 +9,7 @@ coroutines of ``NodeRegistry``.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -39,6 +39,8 @@ from waypost._protocol.wire import (
     Outcomes,
     Verified,
 )
+from waypost._server.catalog.instances import ASSIGNED_MAX
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     PROTOCOL,
@@ -81,7 +83,7 @@ from waypost.errors import (
     UnknownService,
     UnknownSession,
 )
-from waypost.model import Attachment, Health, Instance, Revision, validate_instance
+from waypost.model import Attachment, Health, Instance, InstanceKey, Revision, validate_instance
 from waypost.model._limits import ITEMS_MAX
 
 _LEAVING: Final = frozenset((Deregister, Detach))
@@ -262,24 +264,24 @@ class NodeRegistry:
             self._node.sessions.ended(lease)
         return done.revision
 
-    async def withdraw_expired(self, node: str, is_meant: Callable[[Instance], bool]) -> None:
-        """Stop consumers from calling expired instances on a node as a last resort.
+    async def withdraw(self, keys: Iterable[InstanceKey]) -> None:
+        """Stop consumers from calling expired instances as a last resort.
 
-        Instances that the current principal may not deregister are skipped.
+        Instances that are registered, or that the current principal may not deregister, are not
+        affected.
         """
-        if not self._node.expired_instances:
-            return
-        await pause()  # A transaction can search the table many times.
-        commands: list[Command] = []
-        async for record in cooperatively(self._node.expired_instances.on_node(node)):
-            instance = record.instance
-            # The id may have been registered again, on another node. That instance must stay.
-            is_back = instance.id in (self._node.catalog.service(instance.service) or ())
-            command = Deregister(instance.service, instance.id, instance.incarnation)
-            if not is_back and is_meant(instance) and is_allowed(command):
-                commands.append(command)
+        # No instance has this incarnation, so an id that was just registered again is not removed.
+        removals = (Deregister(*key, ASSIGNED_MAX) for key in keys)
+        commands: list[Command] = [one async for one in cooperatively(removals) if is_allowed(one)]
         for start in range(0, len(commands), ITEMS_MAX):
             await self.write(commands[start : start + ITEMS_MAX])
+
+    async def withdraw_on_node(self, node: str, is_meant: Callable[[Instance], bool]) -> None:
+        """Withdraw the expired instances on a Consul node for which ``is_meant`` returns True."""
+        if self._node.expired_instances:
+            await pause()  # A transaction can search the table many times.
+            records = cooperatively(self._node.expired_instances.on_node(node))
+            await self.withdraw([key_of(one) async for one in records if is_meant(one.instance)])
 
     async def set_health(
         self, service: str, instance_id: str, health: Health, why: str = "", incarnation: int = 0
@@ -296,7 +298,12 @@ class NodeRegistry:
 
     async def set_weight(self, service: str, instance_id: str, weight: float | None) -> Revision:
         """Override an instance's weight until the instance is registered again."""
-        return await self._amend(service, instance_id, lambda held: replace(held, weight=weight))
+        try:
+            return await self._amend(service, instance_id, lambda one: replace(one, weight=weight))
+        except (UnknownService, UnknownInstance):
+            if weight == 0:
+                await self.withdraw([(service, instance_id)])
+            raise
 
     async def _amend(
         self, service: str, instance_id: str, change: Callable[[Instance], Instance]

@@ -57,9 +57,6 @@ class ExpiredInstances:
         """The revision up to which the history has been searched."""
         self._checking = asyncio.Lock()
 
-    def __contains__(self, key: InstanceKey) -> bool:
-        return key in self._oldest_first
-
     def __len__(self) -> int:
         return len(self._oldest_first)
 
