@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import httpx
 import pytest
 from tests.server.api.rest.world import until
+from tests.server.transport.test_host_names import NameServer
 
 import waypost
 from waypost import testing
@@ -107,6 +108,31 @@ async def test_expired_instance_is_dropped_when_it_stops_listening(world: World)
     world.listener.close()
 
     await until(lambda: not world.orders.instances)
+
+
+async def test_slow_name_lookup_does_not_make_an_expired_instance_look_dead(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = NameServer()
+    monkeypatch.setattr(last_resort, "LOOKUP_WAIT_S", 0.01)
+    monkeypatch.setattr(socket, "getaddrinfo", names.getaddrinfo)
+    stock, live_view = (
+        world.consumer.service("stock"),
+        core_of(world.consumer).views.follow("stock"),
+    )
+    try:
+        await world.operator.register("stock", host="slow.invalid", port=world.port, id="s-1")
+        await until(lambda: bool(stock.records))
+        await world.registry.silence("s-1")
+        await world.registry.clock.advance(11)
+
+        await until(lambda: not stock.records and not live_view.last_resort.is_checking)
+        assert stock.pick().id == "s-1"
+    finally:
+        names.go_on.set()
+
+    world.listener.close()
+    await until(lambda: not stock.instances)
 
 
 async def test_expired_instance_is_skipped_after_its_calls_fail(world: World) -> None:

@@ -12,7 +12,7 @@ until its threads finish. Lookups therefore run in their own daemon threads.
 import asyncio
 import contextlib
 import socket
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import ip_address
 from threading import Thread
@@ -65,7 +65,10 @@ class HostNames:
         self._ttl_s = ttl_s
         self._forgets_deleted = forgets_deleted
         self._names: dict[str, _Name] = {}
-        self._queue: deque[str] = deque()
+        self._new: OrderedDict[str, None] = OrderedDict()
+        """The queued names without a result. They go first, because callers wait for them."""
+        self._known: deque[str] = deque()
+        """The queued names whose result is refreshed."""
         self._threads = 0
 
     async def resolve(self, host: str) -> Sequence[str]:
@@ -77,7 +80,7 @@ class HostNames:
         """
         if is_ip_address(host):
             return (host,)
-        result = await self._result(host)
+        result = await self._result(host) or _timed_out()
         if isinstance(result, Exception):
             raise result.with_traceback(None)
         return result
@@ -88,26 +91,31 @@ class HostNames:
             self._refresh(host)
             self._start_threads(asyncio.get_running_loop())
 
-    async def load(self, host: str) -> None:
-        """Wait for the first lookup of a name, so that ``resolve`` returns promptly afterward."""
-        name = self._names.get(host)
-        if not is_ip_address(host) and (name is None or name.result is None):
-            await self._result(host)
+    async def load(self, host: str) -> bool:
+        """Wait for the first lookup of a name, so that ``resolve`` returns promptly afterward.
 
-    async def _result(self, host: str) -> _Result:
+        Return False if the lookup has no result yet because it was queued behind other lookups.
+        """
+        name = self._names.get(host)
+        if is_ip_address(host) or (name is not None and name.result is not None):
+            return True
+        return await self._result(host) is not None
+
+    async def _result(self, host: str) -> _Result | None:
         loop = asyncio.get_running_loop()
         name = self._refresh(host)
         if name.is_pending:
             completed = loop.create_future()
             name.waiting.add(completed)
             self._start_threads(loop)
+            has_started = host not in self._new
             try:
                 wait_s = LOOKUP_TIMEOUT_S if name.result is None else REFRESH_WAIT_S
                 await asyncio.wait([completed], timeout=wait_s)
             finally:
                 name.waiting.discard(completed)
-        if name.result is None:
-            name.result = socket.gaierror(socket.EAI_AGAIN, "The name lookup timed out")
+            if name.result is None and has_started:
+                name.result = _timed_out()
         return name.result
 
     def _refresh(self, host: str) -> _Name:
@@ -119,14 +127,17 @@ class HostNames:
             name = self._names[host] = _Name()
         if not name.is_pending and name.until_s <= asyncio.get_running_loop().time():
             name.is_pending = True
-            self._queue.append(host)
+            if name.result is None:
+                self._new[host] = None
+            else:
+                self._known.append(host)
         return name
 
     def _start_threads(
         self, loop: asyncio.AbstractEventLoop, *, skips_unused: bool = False
     ) -> None:
-        while self._queue and self._threads < THREADS_MAX:
-            host = self._queue.popleft()
+        while (self._new or self._known) and self._threads < THREADS_MAX:
+            host = self._new.popitem(last=False)[0] if self._new else self._known.popleft()
             name = self._names[host]
             if skips_unused and not name.waiting and not isinstance(name.result, tuple):
                 del self._names[host]  # Every task that was waiting for this name has given up.
@@ -158,6 +169,10 @@ class HostNames:
             if not each.done():
                 each.set_result(None)
         self._start_threads(loop, skips_unused=True)
+
+
+def _timed_out() -> OSError:
+    return socket.gaierror(socket.EAI_AGAIN, "The name lookup timed out")
 
 
 _SERVER_NAMES: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, HostNames]] = WeakKeyDictionary()

@@ -25,6 +25,7 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from waypost._client.connection import Connection
+from waypost._client.host_names import HostNames, connect_to_any
 from waypost._client.view import WHY_MISSED, View
 from waypost._protocol import wire
 from waypost._protocol.queries import select
@@ -42,6 +43,11 @@ PROBE_S: Final = 2.0
 """The interval between connection tests. It is long enough to add little load to the instances."""
 TIMEOUT_S: Final = 2.0
 """The timeout of a request or a connection test. It allows TCP to retransmit one lost packet."""
+LOOKUP_WAIT_S: Final = 0.5
+"""How long a connection test waits for a name lookup, which then continues in the background.
+
+Watchers and drains wait for the first test, so it must not last as long as a slow lookup.
+"""
 SKIP_S: Final = 30.0
 """How long an instance is not used after it has failed consecutive calls.
 
@@ -124,7 +130,7 @@ class LastResort:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         probing: asyncio.Task[None] | None = None
-        probe_at_s = 0.0
+        probe_at_s, names = 0.0, HostNames(forgets_deleted=True)
         async with asyncio.TaskGroup() as tasks:
             while loop.time() < self._until_s:
                 self._has_removals.clear()
@@ -133,11 +139,12 @@ class LastResort:
                     break
                 self._publish()
                 if self.is_checking:
-                    await self._probe()
+                    await self._probe(names)
                     self.is_checking, probe_at_s = bool(self._removed), loop.time() + PROBE_S
                     self._on_change()
                 elif loop.time() >= probe_at_s and (probing is None or probing.done()):
-                    probing, probe_at_s = tasks.create_task(self._probe()), loop.time() + PROBE_S
+                    probing = tasks.create_task(self._probe(names))
+                    probe_at_s = loop.time() + PROBE_S
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_S):
                         await self._has_removals.wait()
@@ -174,9 +181,9 @@ class LastResort:
                 for record in select(response.records, query)
             }
 
-    async def _probe(self) -> None:
+    async def _probe(self, names: HostNames) -> None:
         instances = [record.instance for record in self._listed.values()]
-        results = await asyncio.gather(*map(_accepts_connections, instances))
+        results = await asyncio.gather(*(_may_be_up(each, names) for each in instances))
         for instance, is_responding in zip(instances, results, strict=True):
             (self._responding.add if is_responding else self._responding.discard)(instance.id)
         self._publish()
@@ -204,14 +211,17 @@ def _marked(record: Record) -> Record:
     return replace(record, suspect=True, why=WHY_LAST_RESORT)
 
 
-async def _accepts_connections(instance: Instance) -> bool:
-    loop = asyncio.get_running_loop()
+async def _may_be_up(instance: Instance, names: HostNames) -> bool:
+    """Return False if a connection to the instance fails. A slow name lookup is no failure."""
+    addresses = None
     try:
+        async with asyncio.timeout(LOOKUP_WAIT_S):
+            addresses = await names.resolve(instance.host)
         async with asyncio.timeout(TIMEOUT_S):
-            transport, _ = await loop.create_connection(
-                asyncio.Protocol, instance.host, instance.port
-            )
-    except (OSError, UnicodeError):  # TimeoutError is an OSError.
+            transport = await connect_to_any(asyncio.Protocol(), addresses, instance.port)
+    except TimeoutError:
+        return addresses is None
+    except (OSError, UnicodeError):
         return False
     transport.close()
     return True

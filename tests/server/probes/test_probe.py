@@ -164,6 +164,32 @@ class ScriptedNames(HostNames):
         return [next(self._next)] if host == "shop.invalid" else await super().resolve(host)
 
 
+class SlowNames(HostNames):
+    """Takes longer than any timeout to resolve a name that was not loaded in advance."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loaded: set[str] = set()
+
+    async def load(self, host: str) -> bool:
+        self._loaded.add(host)
+        return True
+
+    async def resolve(self, host: str) -> list[str]:
+        if host not in self._loaded:
+            await asyncio.Event().wait()
+        return ["127.0.0.1"]
+
+
+async def test_lookup_after_a_redirect_does_not_count_toward_the_timeout() -> None:
+    dialer = Dialer()
+    dialer._names = SlowNames()
+
+    found, _ = await redirected({"health": "302 //shop.invalid:{}/well", "well": "200"}, dialer)
+
+    assert found.status == "passing"
+
+
 async def test_name_is_resolved_once_per_probe() -> None:
     dialer = Dialer()
     dialer._names = ScriptedNames("127.0.0.1", "127.0.0.2")

@@ -104,6 +104,38 @@ async def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: Na
     assert len(names.requests) == THREADS_MAX + 1
 
 
+async def test_first_lookup_goes_before_refreshes(
+    names: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_names, "THREADS_MAX", 1)
+    monkeypatch.setattr(host_names, "REFRESH_WAIT_S", 600)
+    there = HostNames()
+    await there.resolve("known")
+    lookups = asyncio.gather(*map(there.resolve, ("slow", "known", "new")))
+    await asyncio.sleep(0)
+
+    names.go_on.set()
+    await lookups
+
+    assert names.requests == ["known", "slow", "new", "known"]
+
+
+@pytest.mark.usefixtures("names")
+async def test_probe_is_not_failed_by_the_lookups_of_other_names(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(host_names, "THREADS_MAX", 1)
+    monkeypatch.setattr(host_names, "LOOKUP_TIMEOUT_S", 0.01)
+    probes = Probes(Dialer())
+
+    results = [
+        await probes.probe(Check("c", kind="tcp", target=f"{host}:1"))
+        for host in ("slow", "queued", "queued")
+    ]
+
+    assert [each.is_busy for each in results] == [False, True, True]
+
+
 async def test_changed_address_is_used_at_once(
     names: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,14 +57,12 @@ class Probes:
         self._contexts = TlsContexts()
 
     async def probe(self, check: Check) -> ProbeResult:
-        """Probe a target once, within the check's timeout, which excludes the name lookup."""
+        """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
             return await self._run(check)
         timeout_s = check.probe_timeout_ms / 1000
         try:
-            await self._dialer.load_names(where(check)[0], check.registered_from)
-            async with asyncio.timeout(timeout_s):
-                return await self._follow(check)
+            return await self._follow(check, timeout_s)
         except TimeoutError:
             # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
             # matches that phrase.
@@ -89,11 +87,16 @@ class Probes:
             )
         return await self._scripts.run(check)
 
-    async def _follow(self, check: Check) -> ProbeResult:
-        """Probe the target and follow any redirects."""
+    async def _follow(self, check: Check, left_s: float) -> ProbeResult:
+        """Probe the target and follow any redirects. All requests together may take ``left_s``."""
+        loop = asyncio.get_running_loop()
         next_check, responder = check, _Responder()
         for _ in range(REDIRECTS_MAX + 1):
-            found = await self._probe(next_check, responder)
+            await self._dialer.load_names(where(next_check)[0], check.registered_from)
+            ends_s = loop.time() + left_s
+            async with asyncio.timeout_at(ends_s):
+                found = await self._probe(next_check, responder)
+            left_s = ends_s - loop.time()
             if found.elsewhere is None:
                 return found
             next_check = found.elsewhere

@@ -47,7 +47,7 @@ class NotDialled(Rejected):
     def __init__(self, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
         self.is_busy = is_busy
-        """True if the address is allowed, but its connection limit has been reached."""
+        """True if the cause is a limit on connections or lookups, and not a blocked address."""
 
 
 class Dialer:
@@ -63,10 +63,17 @@ class Dialer:
         """Look up the names that ``dial`` needs. Call this before starting a timeout for ``dial``.
 
         A slow name server would otherwise make a healthy target appear to be down.
+
+        Raises:
+            NotDialled: The lookups of other names have delayed a lookup beyond its timeout.
         """
-        await self._names.load(host)
-        if registered_from not in ("", ANYWHERE):
-            await self._names.load(registered_from)
+        for name in (host,) if registered_from in ("", ANYWHERE) else (host, registered_from):
+            if not await self._names.load(name):
+                raise NotDialled(
+                    f"This node has too many pending lookups to look up {name}. Check the name "
+                    "server, or register IP addresses.",
+                    is_busy=True,
+                )
 
     async def dial(
         self,

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final, TypedDict, Unpack
 
 import msgspec
 
+from waypost._client.host_names import lookup_allowance_s
 from waypost._client.service import StartedCall
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import (
@@ -236,9 +237,10 @@ class _HttpxCall(BalancedCall[Any]):
         request, name = self.request, self.request.url.host
         given = request.extensions.get("timeout", {})
         timeout = {what: shorter(given.get(what), limit_s) for what in ("read", "write", "pool")}
-        timeout["connect"] = shorter(
-            given.get("connect"), min(limit_s, CONNECT_S) if self.has_others else limit_s
-        )
+        connect_s = CONNECT_S if self.has_others else limit_s
+        if isinstance(self, AsyncCall):  # The async connect timeout includes the name lookup.
+            connect_s += lookup_allowance_s(endpoint.record.instance.host)
+        timeout["connect"] = shorter(given.get("connect"), min(limit_s, connect_s))
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
         sent.url = self.transport.library.url_class(request.url, endpoint.record.instance)
