@@ -11,13 +11,24 @@ import msgspec
 import pytest
 
 from simulator.simdisk import SimDisk
-from waypost._protocol.commands import Attach, Deregister, Expire, PutKey, Register
+from waypost._protocol.commands import (
+    Attach,
+    Command,
+    Deregister,
+    Expire,
+    PutIdentity,
+    PutKey,
+    Register,
+    SetHealth,
+)
+from waypost._protocol.identities import Grants
 from waypost._protocol.wire import Resolve
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.services import NodeRegistry, write_for
 from waypost.errors import ReadOnly, TimedOut, WaypostError
 from waypost.model import Instance
 
@@ -359,6 +370,30 @@ async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None
     await world.node.stop()
     await world.open()
     assert await world.state() == {"stays": "1", "o-1": "1"}
+    await world.node.stop()
+
+
+async def test_one_identity_cannot_use_up_the_reserve_of_a_full_disk() -> None:
+    world = World(SimDisk())
+    await world.open()
+    crashed = Instance("orders", "o-1", "127.0.0.1", 80)
+    await world.registry.write([Attach("s", "a", 60_000, 1_000), Register(crashed, "s")])
+    hashes = {name: name.encode().ljust(32) for name in ("odd", "other")}
+    await world.registry.write([PutIdentity(name, Grants(), each) for name, each in hashes.items()])
+    odd, other = (Principal(world.node, each) for each in hashes.values())
+    flood: list[Command] = [SetHealth("x", "1", "passing", "x" * 500)] * 500
+    await fill_disk(world)
+
+    for count in (500, 50, 1):
+        with pytest.raises(ReadOnly):
+            while True:
+                await write_for(world.node, odd, flood[:count])
+
+    await write_for(world.node, other, flood[:10])
+    session = world.node.catalog.sessions.find("s")
+    assert session is not None
+    await world.registry.write([Expire("s", session.attachment)])
+    assert world.node.catalog.service("orders") is None
     await world.node.stop()
 
 

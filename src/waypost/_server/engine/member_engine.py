@@ -214,6 +214,10 @@ class MemberEngine:
             return self._disk.syncs, self._disk.seconds
         return (0, 0.0) if self._external is None else self._external.syncs
 
+    def has_room(self, size: int) -> bool:
+        """Return True if the log can take ``size`` more bytes without allocating disk space."""
+        return self._storage is None or self._storage.wal.has_room(size + RESERVE_MARGIN_BYTES)
+
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the current problems of the log and its storage."""
         if self._failure is not None:
@@ -233,8 +237,7 @@ class MemberEngine:
     def append(self, payload: bytes, request_id: int) -> None:
         """Propose a log entry."""
         if not self._writable and self._storage is not None:
-            has_reserve = self._storage.wal.has_room(len(payload) + RESERVE_MARGIN_BYTES)
-            self._member.set_disk_space(False, has_reserve=has_reserve)
+            self._member.set_disk_space(False, has_reserve=self.has_room(len(payload)))
         if self._can_take(request_id):
             self._feed(self._member.append, payload, request_id)
 

@@ -156,6 +156,10 @@ class Engine(OrderedLog, Protocol):
         """The number of disk syncs and their total duration in seconds."""
         ...
 
+    def has_room(self, size: int) -> bool:
+        """Return True if the log can take ``size`` more bytes without allocating disk space."""
+        ...
+
     def problems(self) -> Iterator[NodeProblem]:
         """Yield the current problems of the log and its storage."""
         ...

@@ -38,6 +38,7 @@ from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.ticker import Ticker
 from waypost._server.registry.writes.admission import Admission, Kind
+from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
@@ -166,7 +167,11 @@ class Node:
         if engine is None:
             return
         status = engine.status
-        self.native_addresses, self.writes.is_disk_full = status.addresses, status.is_disk_full
+        self.native_addresses = status.addresses
+        if not status.is_disk_full:
+            self.writes.reserve = None
+        elif self.writes.reserve is None:
+            self.writes.reserve = Reserve(engine.has_room)
         if self.writes.changed(engine):
             self._liveness.leads(self.clock())
 

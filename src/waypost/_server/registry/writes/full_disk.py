@@ -4,15 +4,23 @@ A disk counts as full when the next log segment cannot be allocated. At that poi
 the current segment is still free. This reserve is spent only on writes that keep the registered
 instances accurate, so that consumers do not keep calling a provider that has crashed or left. These
 writes go through the log as usual, so every API and every watch sees them.
+
+Many of these writes can be repeated at will, so each identity has two accounts: one for the writes
+of its clients, and one for the writes that nodes make about its sessions and checks. An account may
+spend only half as much as is still free, which is about a third of the reserve. This is the
+dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking 6(2), 1998).
 """
 
+from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from waypost._protocol import commands
+from waypost._server.catalog.ownership import SESSION
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.forwarding import RemoteOwner
-from waypost._server.registry.writes.replica import Replica
+from waypost._server.registry.writes.replica import Item, Replica
 
 _ESSENTIAL: Final = (
     commands.ActFor,
@@ -30,30 +38,86 @@ _ESSENTIAL: Final = (
     commands.Suspect,
     commands.Sweep,
 )
+_EVICTING: Final = (
+    commands.Expire,
+    commands.ExpireCredentials,
+    commands.ReapCheck,
+    commands.Suspect,
+    commands.Sweep,
+)
+ENTRY_BYTES: Final = 1_536
+"""The space that an entry needs in addition to its writes.
+
+The entry, its commit record and the mark of its sync each fill up a sector of 512 bytes.
+"""
+WRITE_BYTES: Final = 32
+"""The space for the sequence number and the headers of one write."""
+
+_Account = tuple[str, bool]
+"""The name of an identity, and whether its clients sent the write rather than a node."""
 
 
-def reject_unless_essential(replica: Replica) -> None:
-    """Fail the writes of the open batch that may not use the log's reserve."""
-    items = replica.take_open().items
-    allowed = [_is_essential(part, replica.catalog) for part, *_ in items]
-    # The writes that a follower forwarded together get one response, so they fail together.
-    failing = {
-        owner
-        for (_, _, owner, *_), is_allowed in zip(items, allowed, strict=True)
-        if not is_allowed and isinstance(owner, RemoteOwner)
-    }
-    for item, is_allowed in zip(items, allowed, strict=True):
-        _, _, owner, request_id, _, _ = item
-        if is_allowed and not (isinstance(owner, RemoteOwner) and owner in failing):
-            replica.offer(*item)
-        else:
-            owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
+class Reserve:
+    """Divides the reserve among identities, from the time at which the disk became full."""
+
+    def __init__(self, has_room: Callable[[int], bool]) -> None:
+        self._has_room = has_room
+        self._spent: Counter[_Account] = Counter()
+
+    def reject_others(self, replica: Replica) -> None:
+        """Fail the writes of the open batch that may not use the reserve, and count the rest."""
+        items = replica.take_open().items
+        charged: set[_Account] = set()
+        allowed = [self._admit(item, replica.catalog, charged) for item in items]
+        # The writes that a follower forwarded together get one response, so they fail together.
+        failing = {
+            owner
+            for (_, _, owner, *_), is_allowed in zip(items, allowed, strict=True)
+            if not is_allowed and isinstance(owner, RemoteOwner)
+        }
+        for item, is_allowed in zip(items, allowed, strict=True):
+            _, _, owner, request_id, _, _ = item
+            if is_allowed and not (isinstance(owner, RemoteOwner) and owner in failing):
+                replica.offer(*item)
+            else:
+                owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
+
+    def _admit(self, item: Item, catalog: Catalog, charged: set[_Account]) -> bool:
+        """Charge a write to its account if it is allowed. ``charged`` have paid for the entry."""
+        part, *_, origin, protocol = item
+        write = commands.commands_of(part)
+        if not all(_is_essential(command, catalog) for command in write):
+            return False
+        first = write[0] if write else None
+        identity = _identity_behind(first, catalog)
+        if not identity and isinstance(first, _EVICTING):
+            return True
+        account = identity, bool(protocol) or isinstance(first, commands.ActFor)
+        size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
+        spent = self._spent[account] + size + (0 if account in charged else ENTRY_BYTES)
+        if not self._has_room(2 * spent):
+            return False
+        self._spent[account] = spent
+        charged.add(account)
+        return True
 
 
-def _is_essential(part: bytes, catalog: Catalog) -> bool:
+def _is_essential(command: commands.Command, catalog: Catalog) -> bool:
     # A provider that reconnects must be able to resume its session, or it would expire.
-    return all(
-        isinstance(command, _ESSENTIAL)
-        or (isinstance(command, commands.Attach) and bool(catalog.sessions.find(command.session)))
-        for command in commands.commands_of(part)
+    return isinstance(command, _ESSENTIAL) or (
+        isinstance(command, commands.Attach) and bool(catalog.sessions.find(command.session))
     )
+
+
+def _identity_behind(command: commands.Command | None, catalog: Catalog) -> str:
+    """Return the identity that sent a write or owns its subject, or "" if there is none."""
+    match command:
+        case commands.ActFor():
+            return command.name
+        case commands.Expire() | commands.Suspect():
+            share = catalog.owners.owned.get((SESSION, command.session))
+        case commands.ReportCheck() | commands.ReapCheck():
+            share = catalog.owners.owned.get((command.service, command.id))
+        case _:
+            return ""
+    return "" if share is None else share.owner

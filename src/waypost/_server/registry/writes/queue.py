@@ -20,7 +20,7 @@ from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.timers import Timers
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
-from waypost._server.registry.writes.full_disk import reject_unless_essential
+from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
 from waypost._server.transport import peer_frames
@@ -53,7 +53,8 @@ class WriteQueue:
         self.forwarding = Forwarding(_no_connection, clock)
         self.failure: WaypostError | None = None
         """The error that all further writes fail with, or None while the node accepts writes."""
-        self.is_disk_full = False
+        self.reserve: Reserve | None = None
+        """The remaining space of the log while the disk is full, and None otherwise."""
         self.leads = False
         self.leader_nid = 0
         self._replica = replica
@@ -122,8 +123,8 @@ class WriteQueue:
         log = self._log
         if log is None:
             return
-        if self.leads and self.is_disk_full:
-            reject_unless_essential(self._replica)
+        if self.leads and self.reserve is not None and not log.is_busy:
+            self.reserve.reject_others(self._replica)
         if not self.leads:
             self.forwarding.flush(self.leader_nid)
         elif self._replica.has_open_batch and not log.is_busy:
