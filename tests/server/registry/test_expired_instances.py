@@ -1,5 +1,6 @@
 """A node lists expired instances only while it knows that calling them is right."""
 
+import pytest
 from tests.server.catalog.feed import Feed, instance
 
 from waypost._protocol.commands import (
@@ -15,6 +16,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.identities import Grants
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.sessions import expired_instances
 from waypost._server.registry.sessions.expired_instances import PER_SERVICE_MAX, ExpiredInstances
 
 
@@ -86,3 +88,30 @@ async def test_number_of_expired_instances_per_service_is_bounded() -> None:
         world.expire(f"o-{port}", port=port)
 
     assert len(await world.listed()) == len(world.expired) == PER_SERVICE_MAX
+
+
+async def test_address_that_was_taken_before_a_gap_in_the_history_is_not_listed() -> None:
+    world = World(Catalog(History(changes_max=4)))
+    for port, name in enumerate(("taken", "free"), 1):
+        world.apply(Attach(name, "a", 1_000, 0), Register(instance(name, port=port), name))
+    world.apply(Register(instance("s-1", "stock", port=1)))
+    for port in range(10, 20):
+        world.apply(Register(instance("x-1", "odd", port=port)))
+
+    for session in list(world.feed.catalog.sessions):
+        world.apply(Expire(session.id, session.attachment))
+
+    assert await world.listed() == ["free"]
+
+
+async def test_one_identity_does_not_displace_the_expired_instances_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(expired_instances, "BYTES_MAX", 3_000)
+    world = World()
+    for port, name in enumerate(("ann", *["odd"] * 8), 1):
+        world.apply(PutIdentity(name, Grants(register=("orders",)), name.encode().ljust(32)))
+        generation = world.feed.catalog.identities.by_name[name].generation
+        world.expire(f"{name}-{port}", ActFor(name, generation), port=port)
+
+    assert await world.listed() == ["ann-1", "odd-7", "odd-8", "odd-9"]

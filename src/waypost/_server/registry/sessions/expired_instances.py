@@ -12,8 +12,9 @@ instance simply does not list it.
 """
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -23,12 +24,15 @@ from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import cooperatively
-from waypost.model import InstanceId, InstanceKey, Record, Revision, ServiceName, resolvable
+from waypost.model import Change, InstanceId, InstanceKey, Record, Revision, ServiceName, resolvable
 
 PER_SERVICE_MAX: Final = 256
 """The maximum number of expired instances per service. Consumers test a connection to each one."""
 BYTES_MAX: Final = 16 << 20
-"""The size limit of the table, which is enough for about 20,000 typical instances."""
+"""The size limit of the table, which is enough for about 20,000 typical instances.
+
+The owner that uses the most space loses its oldest instances first.
+"""
 _OVERHEAD_BYTES: Final = 600
 """The estimated memory that an instance uses in addition to its encoded record."""
 
@@ -52,6 +56,9 @@ class ExpiredInstances:
         self._catalog = catalog
         self._oldest_first: OrderedDict[InstanceKey, _Expired] = OrderedDict()
         self._by_service: dict[ServiceName, dict[InstanceId, _Expired]] = {}
+        self._by_owner: dict[str, dict[InstanceKey, None]] = {}
+        self._bytes_of: Counter[str] = Counter()
+        """The size of each owner's instances."""
         self._bytes = 0
         self._checked: Revision = 0
         """The revision up to which the history has been searched."""
@@ -112,7 +119,10 @@ class ExpiredInstances:
             return
         floor_ms = history.floor_ms if history.floor else -1
         since_ms = max(floor_ms + 1, min(each.checked_ms for each in table.values()))
-        changes = history.at_or_after(since_ms) or ()
+        changes: Iterable[Change] = history.at_or_after(since_ms) or ()
+        if any(each.checked_ms <= floor_ms < each.expired_ms for each in table.values()):
+            # An address may have been taken while its provider was silent.
+            changes = chain(_latest_changes(catalog), changes)
         lost: set[InstanceKey] = set()
         gone: set[InstanceKey] = set()
         at_address: dict[tuple[str, int], list[InstanceKey]] = {}
@@ -158,16 +168,30 @@ class ExpiredInstances:
         )
         of_service = self._by_service.setdefault(instance.service, {})
         of_service[instance.id] = self._oldest_first[key_of(record)] = expired
+        self._by_owner.setdefault(owner, {})[key_of(record)] = None
+        self._bytes_of[owner] += _OVERHEAD_BYTES + len(expired.row)
         self._bytes += _OVERHEAD_BYTES + len(expired.row)
         if len(of_service) > PER_SERVICE_MAX:
             self._forget((instance.service, next(iter(of_service))))
         while self._bytes > BYTES_MAX:
-            self._forget(next(iter(self._oldest_first)))
+            ((largest, _),) = self._bytes_of.most_common(1)
+            self._forget(next(iter(self._by_owner[largest])))
 
     def _forget(self, key: InstanceKey) -> None:
         expired = self._oldest_first.pop(key, None)
         if expired is not None:
             self._bytes -= _OVERHEAD_BYTES + len(expired.row)
+            self._bytes_of[expired.owner] -= _OVERHEAD_BYTES + len(expired.row)
+            del self._by_owner[expired.owner][key]
+            if not self._by_owner[expired.owner]:
+                del self._by_owner[expired.owner], self._bytes_of[expired.owner]
             del self._by_service[key[0]][key[1]]
             if not self._by_service[key[0]]:
                 del self._by_service[key[0]]
+
+
+def _latest_changes(catalog: Catalog) -> Iterator[Change]:
+    """Yield the latest change of each registered instance, without using the history."""
+    for service in list(catalog.services.by_name):
+        for record in catalog.records(service):
+            yield Change(record.revision, "changed", record, record.since_ms)
