@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.api.mounted import Mounted
@@ -130,3 +131,19 @@ def test_a_plain_id_is_no_other_services(service_id: str, node: str) -> None:
     for other in ("a", "a@a", "@a", "aa"):
         if is_plain_id(other):
             assert qualified_id(service_id, node) != other
+
+
+@pytest.mark.parametrize(
+    ("path", "field"),
+    [
+        ("agent/service/register", "Checks"),
+        ("catalog/register", "Checks"),
+        ("session/create", "ServiceChecks"),
+    ],
+)
+async def test_long_list_of_objects_is_rejected(server: Mounted, path: str, field: str) -> None:
+    body = {"Name": "web", "Node": "m1", "Address": "127.0.0.1", field: [{}] * 257}
+
+    response = await server.request(f"/v1/{path}", 400, method="PUT", json=body)
+
+    assert f"{field.lower()} has 257 entries" in response.text

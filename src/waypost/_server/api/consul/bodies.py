@@ -42,6 +42,7 @@ from waypost.model._limits import (
     IN_A_ROW_MAX,
     INTERVAL_MS_MAX,
     INTERVAL_MS_MIN,
+    ITEMS_MAX,
 )
 
 _T = TypeVar("_T")
@@ -114,9 +115,31 @@ def _folder_of(form: Any) -> Callable[[Any], Any]:
     struct: Any = next((each for each in (form, *get_args(form)) if _is_struct(each)), None)
     if struct is None:
         return _identity
-    fields = {each.name: (each.name, _folder_of(each.type)) for each in structs.fields(struct)}
+    fields = {each.name: (each.name, _folder_of_field(each)) for each in structs.fields(struct)}
     fields |= {alias: fields[name] for alias, name in ALIASES.items() if name in fields}
     return partial(_folded_struct, fields)
+
+
+def _folder_of_field(field: structs.FieldInfo) -> Callable[[Any], Any]:
+    """Return the function for a field, which also limits a list or map of nested values.
+
+    Each of those values takes microseconds to process, and a body has room for 300,000 of them.
+    """
+    fold = _folder_of(field.type)
+    is_collection = get_origin(field.type) in (list, dict)
+    if not is_collection or _folder_of(get_args(field.type)[-1]) is _identity:
+        return fold
+
+    def limited(raw: Any) -> Any:
+        if raw.__class__ in (list, dict) and len(raw) > ITEMS_MAX:
+            raise ConsulError(
+                400,
+                f"The field {field.name} has {len(raw)} entries, but the limit is {ITEMS_MAX}. "
+                "Shorten it.",
+            )
+        return fold(raw)
+
+    return limited
 
 
 def _identity(raw: Any) -> Any:
