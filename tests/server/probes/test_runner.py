@@ -4,6 +4,7 @@ import asyncio
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from waypost._protocol.health_checks import Check, CheckState
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.runner import CheckRunner
+from waypost._server.registry import scheduler
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.allowed_addresses import AllowedAddresses
@@ -277,6 +279,34 @@ async def test_an_alias_waits_for_no_interval(world: World) -> None:
             await world.registry.set_health("orders", "o-2", health, "said so")
         await world.until(lambda: world.record().health == "warning")
         await world.registry.deregister("orders", "o-2")
+
+
+async def test_aliases_of_one_service_are_updated_in_time_slices(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await world.register("o-1")
+    await world.register("o-2")
+    for number in range(8):
+        await world.put(Check(f"a{number}", kind="alias", target="orders/o-2", interval_ms=60_000))
+    await world.until(lambda: world.record().health == "passing")
+    monkeypatch.setattr(scheduler, "TIME_SLICE_S", 0)
+    scheduler.scheduler()._check_at_s = 0
+
+    await world.registry.set_health("orders", "o-2", "critical")
+
+    states = partial(world.node.catalog.checks.own, ("orders", "o-1"))
+    await world.until(lambda: all(state.status == "critical" for state in states()))
+    assert len({state.revision for state in states()}) > 1
+
+
+async def test_target_of_a_removed_alias_is_forgotten(world: World) -> None:
+    await world.register()
+    await world.put(Check("a", kind="alias", target="stock/s-1"))
+    await until(lambda: bool(world.runner._aliases))
+
+    await world.registry.deregister("orders", "o-1")
+
+    await until(lambda: not world.runner._aliases)
 
 
 async def test_a_ttl_check_that_is_registered_again_has_its_whole_time(world: World) -> None:

@@ -39,6 +39,7 @@ from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.probes.roster import Roster, RosterEntry
 from waypost._server.probes.schedule import appears_in_s, judge, needs_second, next_s, second_s
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import ServiceName
@@ -117,6 +118,9 @@ class CheckRunner:
         self._roster = Roster()
         self._aliases: dict[ServiceName, set[RosterEntry]] = {}
         """The alias checks that this node runs, by target service."""
+        self._changed_targets: dict[ServiceName, None] = {}
+        """The services whose alias checks are waiting to be reevaluated."""
+        self._mirroring: asyncio.Task[None] | None = None
         self._members: tuple[NodeName, ...] = (node.name,)
         self._living: tuple[NodeName, ...] = (node.name,)
         first, second = (max(1, min(most, files // 8)) for most in slots)
@@ -252,6 +256,8 @@ class CheckRunner:
     def _stop_check(self, entry: RosterEntry) -> None:
         if entry.follows:
             self._aliases[entry.follows].discard(entry)
+            if not self._aliases[entry.follows]:
+                del self._aliases[entry.follows]
             entry.follows = ""
         self.mine -= entry.is_mine
         entry.is_mine = False
@@ -385,10 +391,22 @@ class CheckRunner:
 
     def update_aliases(self, services: Iterable[ServiceName]) -> None:
         """Reevaluate the alias checks that target these services."""
-        if self._aliases:
-            for service in services:
-                for entry in self._aliases.get(service, ()):
-                    self._probe_in(entry, 0)
+        if not self._aliases:
+            return
+        self._changed_targets |= {each: None for each in services if each in self._aliases}
+        if self._changed_targets and (self._mirroring is None or self._mirroring.done()):
+            self._mirroring = self._loop.create_task(self._mirror())
+            self._tasks.add(self._mirroring)
+            self._mirroring.add_done_callback(self._tasks.discard)
+
+    async def _mirror(self) -> None:
+        """Work in time slices, because one service can be the target of thousands of checks."""
+        while self._changed_targets:
+            service = next(iter(self._changed_targets))
+            del self._changed_targets[service]
+            async for entry in cooperatively(list(self._aliases.get(service, ()))):
+                if entry.follows:
+                    self._probe_now(entry)
 
     # TTL checks
 
