@@ -175,6 +175,11 @@ VALUE_BYTES_MAX: Final = 512 * 1024
 """The maximum size of a value. Consul has the same default limit."""
 OPERATIONS_MAX: Final = 128
 """The maximum number of operations in a transaction. Consul has the same limit."""
+TREE_KEYS_MAX: Final = 10_000
+"""The maximum number of keys that the prefix operations of one transaction may cover together.
+
+A transaction cannot be split into time slices, and this many keys take about 40 ms.
+"""
 LOCK_SESSION_CHARS_MAX: Final = 2_048
 """The maximum combined length of a lock session's name, node and check ids.
 

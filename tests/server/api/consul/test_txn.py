@@ -3,7 +3,10 @@
 import base64
 from typing import Any
 
+import pytest
 from tests.server.api.mounted import Mounted
+
+from waypost.model._limits import TREE_KEYS_MAX
 
 
 def step(verb: str, key: str, value: bytes | None = None, **fields: object) -> dict[str, Any]:
@@ -198,3 +201,13 @@ async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(server: M
         (4, 'service "s" on node "far" doesn\'t exist'),
     ]
     await server.request("/v1/kv/new", 404)
+
+
+@pytest.mark.parametrize("verb", ["get-tree", "delete-tree"])
+async def test_prefix_operations_cover_a_limited_number_of_keys(server: Mounted, verb: str) -> None:
+    await transact(server, *(step("set", f"a/{number}") for number in range(100)))
+    steps = [step(verb, "a/")] * (TREE_KEYS_MAX // 100 + 1)
+
+    response = await server.request("/v1/txn", 400, method="PUT", json=steps)
+
+    assert "?recurse" in response.text

@@ -61,6 +61,7 @@ from waypost.model._limits import (
     LOCK_SESSION_CHARS_MAX,
     OPERATIONS_MAX,
     PAYLOAD_BYTES_MAX,
+    TREE_KEYS_MAX,
     VALUE_BYTES_MAX,
 )
 
@@ -92,8 +93,7 @@ class KeyOperations:
 
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
         """Run the operations atomically. Read-only transactions are served from local state."""
-        _validate_operations(operations)
-        require(Transact(operations))
+        self._admit(operations)
         for operation in operations:
             if isinstance(operation, PutKey):
                 self._validate_put(operation)
@@ -110,9 +110,23 @@ class KeyOperations:
 
     def rehearse(self, operations: list[Operation]) -> Transacted:
         """Return the result of a transaction on this node's state, without committing it."""
+        self._admit(operations)
+        return rehearse(self._node.catalog, operations)
+
+    def _admit(self, operations: list[Operation]) -> None:
+        """Raise an error if a transaction is invalid, is not permitted or covers too many keys."""
         _validate_operations(operations)
         require(Transact(operations))
-        return rehearse(self._node.catalog, operations)
+        covered = 0
+        for each in operations:
+            if isinstance(each, ReadKey | DropKey) and each.is_prefix:
+                covered += sum(map(len, self._node.catalog.keys.chunks_under(each.key)))
+            if covered > TREE_KEYS_MAX:
+                raise Invalid(
+                    f"The get-tree and delete-tree operations cover more than {TREE_KEYS_MAX} "
+                    "keys. Use /v1/kv with ?recurse for large prefixes.",
+                    field="operations",
+                )
 
     # Lock sessions
 
