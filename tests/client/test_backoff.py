@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from waypost._client import request_sender
-from waypost._client.backoff import BACKOFF, MOVE_AFTER_MS, Retry
+from waypost._client.backoff import BACKOFF, MOVE_AFTER_MS, Backoff, Retry
 from waypost.errors import Overloaded, ReadOnly, Unavailable
 
 NO_LEADER = Unavailable("no leader")
@@ -75,3 +75,11 @@ def test_a_node_that_sheds_load_or_cannot_write_is_not_left() -> None:
 
 def test_backoff_honors_retry_after() -> None:
     assert retry().failed(Overloaded("too many", retry_after=3.0), 0) == 3000
+
+
+def test_delay_grows_by_its_factor_up_to_the_cap() -> None:
+    backoff = Backoff(base_ms=400, cap_ms=1_000, growth=1.5)
+
+    waits = [backoff.wait_ms(failures, jitter=1) for failures in (0, 1, 2, 3, 4, 10**9)]
+
+    assert waits == [0, 400, 600, 900, 1_000, 1_000]

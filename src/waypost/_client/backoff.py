@@ -3,7 +3,7 @@
 Each delay is random, with an upper bound that doubles after every consecutive failure ("full
 jitter" in Brooker, "Exponential Backoff And Jitter", 2015). This keeps thousands of clients from
 reconnecting simultaneously when a registry recovers. An overloaded registry specifies the delay
-itself.
+itself. The server uses ``Backoff`` too, for its connections to peers, etcd and other registries.
 """
 
 import asyncio
@@ -27,22 +27,26 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
     """The parameters of an exponential backoff."""
 
     base_ms: int
-    """The upper bound of the first delay."""
+    """The first delay, before jitter is applied."""
     cap_ms: int
-    """The largest value that the upper bound of the delay can grow to."""
+    """The longest delay, before jitter is applied."""
     min_ms: int = 0
     """A fixed amount that is added to every delay."""
+    growth: float = 2
+    """The factor by which the delay grows after each failure."""
 
-    def wait_ms(self, failures: int, roll: float, error: WaypostError | None = None) -> int:
+    def wait_ms(self, failures: int, jitter: float, error: WaypostError | None = None) -> int:
         """Return the delay after a number of consecutive failures, or 0 if there were none.
 
-        ``roll`` is a random number in [0, 1), and ``error`` is the latest failure.
+        The delay is multiplied by ``jitter``, which is a random number in [0, 1) for full jitter.
+        ``error`` is the latest failure.
         """
         if isinstance(error, Overloaded):
-            return int(error.retry_after * 1000 * (1 + roll / 4))
+            return int(error.retry_after * 1000 * (1 + jitter / 4))
         if failures < 1:
             return 0
-        return self.min_ms + int(roll * min(self.cap_ms, self.base_ms << min(failures - 1, 16)))
+        grown_ms = self.base_ms * self.growth ** min(failures - 1, 16)
+        return self.min_ms + int(jitter * min(self.cap_ms, grown_ms))
 
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000, min_ms=25)

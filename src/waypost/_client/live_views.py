@@ -27,7 +27,7 @@ from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
 from waypost._client.last_resort import LastResort
-from waypost._client.node_progress import POLL_MAX_S, NodeProgress
+from waypost._client.node_progress import POLL, NodeProgress
 from waypost._client.service_cache import CachedService, ServiceCache, is_older
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View, diff
@@ -481,7 +481,7 @@ class LiveViews:
             leave()
             # A node also tells its clients to leave when it loses its quorum. Poll its status, in
             # case this client finds no better node and stays.
-            node.poll(POLL_MAX_S / 2)
+            node.poll(POLL.cap_ms / 1000 / 2)
 
         connection.on_going = on_going
         self.by_id.clear()

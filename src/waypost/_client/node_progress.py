@@ -10,14 +10,17 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from waypost._client.backoff import Backoff
 from waypost._client.connection import Connection
 from waypost._client.service_cache import STALE_MS
 from waypost._protocol import wire
 
-POLL_FIRST_S: Final = 0.05
-"""The delay before the first status request. A follower that merely lags has caught up by then."""
-POLL_MAX_S: Final = 2.0
-"""The longest delay between status requests, which limits the load on a node during an outage."""
+POLL: Final = Backoff(base_ms=50, cap_ms=2_000)
+"""The delays before status requests.
+
+A follower that merely lags has caught up after the first delay. The cap limits the load on a node
+during an outage.
+"""
 
 
 class NodeProgress:
@@ -38,15 +41,16 @@ class NodeProgress:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._is_polling = self._is_closed = False
-        self._delay_s = POLL_FIRST_S
+        self._polls = 0
         self._note_age(connection.welcome.stale_ms)
 
     def poll(self, delay_s: float = 0.0) -> None:
         """Request the node's status after at least ``delay_s``, unless a request is pending."""
         if not self._is_polling and not self._is_closed:
             self._is_polling = True
-            self._timer = self._loop.call_later(max(delay_s, self._delay_s), self._request)
-            self._delay_s = min(2 * self._delay_s, POLL_MAX_S)
+            self._polls += 1
+            delay_s = max(delay_s, POLL.wait_ms(self._polls, jitter=1) / 1000)
+            self._timer = self._loop.call_later(delay_s, self._request)
 
     def close(self) -> None:
         """Stop polling."""

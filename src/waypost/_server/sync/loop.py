@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Final, TypeVar, cast
 
+from waypost._client.backoff import Backoff
 from waypost._client.rng import random
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.sync.backend import Backend
@@ -23,13 +24,12 @@ from waypost.model import NACOS_NAME_KEY, ServiceName, dotted_name
 
 log = logging.getLogger("waypost.sync")
 
-RECONNECT_S: Final = 0.5
-"""The initial delay before reconnecting or retrying a write.
+RETRY: Final = Backoff(base_ms=500, cap_ms=5_000, growth=1.3)
+"""The backoff before reconnecting. A failed write is always retried after the first delay.
 
-Most failures are brief, so the first retry comes quickly.
+Most failures are brief, so the delay grows slowly. The cap lets syncing resume soon after a long
+outage.
 """
-RECONNECT_S_MAX: Final = 5.0
-"""The maximum delay before reconnecting. The limit lets syncing resume soon after a long outage."""
 GATHER_S: Final = 0.02
 """The delay before comparing the registries, so that a burst of changes is handled as one batch."""
 TICK_S: Final = 0.5
@@ -155,7 +155,7 @@ class Sync:
                 self._warn("away", backend, "")
 
         backend.listeners.append(note_return)
-        pause_s = RECONNECT_S
+        failures = 1
         while True:
             try:
                 await _in_own_task(backend.follow())
@@ -168,13 +168,13 @@ class Sync:
                     f"{str(_failure(backend, error)).rstrip('. ')}. Instances that were already "
                     "synced are left unchanged.",
                 )
-            pause_s = RECONNECT_S if backend.is_current else min(1.3 * pause_s, RECONNECT_S_MAX)
+            failures = 1 if backend.is_current else failures + 1
             backend.is_current = False
             backend.attempts += 1
             # The connection has failed, so abort any write in progress by expiring its timeout.
             if write := self._writes.pop(backend, None):
                 write.reschedule(0)
-            await asyncio.sleep(pause_s * (0.5 + random()))
+            await asyncio.sleep(RETRY.wait_ms(failures, 0.5 + random()) / 1000)
 
     async def _copy(self, source: Backend, target: Backend) -> None:
         reconciler, changed, wake = (
@@ -219,7 +219,7 @@ class Sync:
             except Exception as error:
                 log.debug("A write to %s failed.", target.name, exc_info=True)
                 self._warn("write", target, f"A write failed. {_failure(target, error)}")
-                await asyncio.sleep(RECONNECT_S)
+                await asyncio.sleep(RETRY.base_ms / 1000)
                 note(found)
                 continue
             self._warn("write", target, "")

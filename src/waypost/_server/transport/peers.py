@@ -28,6 +28,7 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
+from waypost._client.backoff import Backoff
 from waypost._client.host_names import connect_to_any, server_names
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
@@ -84,15 +85,11 @@ CONNECT_S: Final = 1.0
 
 Neither step takes more than two round trips, so a short timeout is enough.
 """
-BACKOFF_MIN_S: Final = 0.02
-"""The initial delay before reconnecting to a peer.
+RECONNECT: Final = Backoff(base_ms=20, cap_ms=500)
+"""The backoff between attempts to reconnect to a peer.
 
-The delay is short so that a brief network interruption does not trigger an election.
-"""
-BACKOFF_MAX_S: Final = 0.5
-"""The maximum delay between attempts to reconnect to a peer.
-
-The cap ensures that a peer is reconnected soon after it recovers.
+The first delay is short so that a brief network interruption does not trigger an election. The cap
+ensures that a peer is reconnected soon after it recovers.
 """
 STABLE_S: Final = 1.0
 """How long a connection must stay open to count as stable.
@@ -488,7 +485,7 @@ class PeerLink(asyncio.Protocol):
         self.task = self._loop.create_task(self._keep_connected())
 
     async def _keep_connected(self) -> None:
-        backoff = BACKOFF_MIN_S
+        failures = 0
         # This flag is set when an established connection breaks. If a later connection attempt is
         # refused, the peer's process is assumed to have exited.
         may_have_ended = False
@@ -507,17 +504,18 @@ class PeerLink(asyncio.Protocol):
                 self.is_up, may_have_ended = False, True
                 self._peers.link_down(self)
                 if self._loop.time() - connected_at > STABLE_S:
-                    backoff = BACKOFF_MIN_S
+                    failures = 0
                     self._drop()
                     # Reconnect immediately. If the peer's process has exited, the connection is
                     # refused, so this node detects the failure quickly.
                     continue
             self._drop()
+            failures += 1
+            wait_ms = RECONNECT.wait_ms(failures, 0.5 + self._peers.random())
             with contextlib.suppress(TimeoutError):
                 # Avoid wait_for, which in Python 3.11 can swallow the cancellation of this task.
-                async with asyncio.timeout(backoff * (0.5 + self._peers.random())):
+                async with asyncio.timeout(wait_ms / 1000):
                     await self._connect_now.wait()
-            backoff = min(2 * backoff, BACKOFF_MAX_S)
 
     async def _dial(self) -> None:
         host, port = split_host_port(self.address)
