@@ -30,7 +30,6 @@ LEAK_MIN = ROUNDS // 2
 SHARED = type | ModuleType | asyncio.AbstractEventLoop | logging.Logger
 """Objects through which the search would reach the test runner."""
 BOUNDED = {
-    "Cache._cache",
     "ConsensusTrace.writes",
     "Consumers._emptied",
     "History._latest_services",
@@ -38,6 +37,7 @@ BOUNDED = {
     "InstanceIndex._hints",
     "RepeatedRequests._scopes",
     "RepeatedRequests.get",
+    "RestApi._encoded",
     "SoloCore._log",
 }
 """Tables whose size limit is reached within minutes at one round per second, and their contents."""

@@ -47,6 +47,7 @@ from waypost._server.registry.chunking import (
     json_array,
     sorted_cooperatively,
 )
+from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
@@ -169,21 +170,6 @@ def hash_code(counts: Counter[Status]) -> str:
     return "".join(f"{status}_{counts[status]}_" for status in sorted(counts) if counts[status])
 
 
-class _SharedResponse:
-    """A cached response body.
-
-    The lock ensures that only one request builds the body. Concurrent requests wait and reuse the
-    result.
-    """
-
-    __slots__ = ("body", "lock", "revision")
-
-    def __init__(self) -> None:
-        self.lock = asyncio.Lock()
-        self.revision = -1
-        self.body: list[bytes] = []
-
-
 class CatalogView:
     """Renders the catalog in Eureka's format and caches the results."""
 
@@ -207,7 +193,7 @@ class CatalogView:
         self._reads = reads.across_sites(regions)
         self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
         self._shown: dict[ServiceName, ApplicationView] = {}
-        self._cache: dict[tuple[What, Form, bool], _SharedResponse] = {}
+        self._responses = SharedResponses()
 
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
         """Return a view that also includes all instances of the given sites."""
@@ -218,18 +204,19 @@ class CatalogView:
     async def encoded(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Return the encoded response with either the full registry or the recent changes.
 
-        Each response is encoded at most once per catalog revision.
+        Requests at the same catalog revision share one response.
         """
-        requested_at = self._reads.catalog.revision
-        cached = self._cache.setdefault((what, form, gzip), _SharedResponse())
-        # Concurrent requests wait here and then reuse the first request's result.
-        async with cached.lock:
-            if cached.revision < requested_at:
-                revision = self._reads.catalog.revision
-                body = await (self._all(form) if what == "all" else self._delta(form))
-                cached.body = await pack(body) if gzip else body
-                cached.revision = revision
-            return cached.body
+
+        async def build() -> tuple[list[bytes], int]:
+            body = await (self._all(form) if what == "all" else self._delta(form))
+            body = await pack(body) if gzip else body
+            return body, sum(map(len, body))
+
+        def version() -> Version:
+            return Version(self._reads.catalog.revision)
+
+        key = what, form, gzip
+        return await self._responses.get(key, version, build, lane=key)
 
     async def _all(self, form: Form) -> list[bytes]:
         revision, counts, parts = (

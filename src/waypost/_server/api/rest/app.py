@@ -22,7 +22,6 @@ from waypost._server.api.http_server.app import (
     Headers,
     HttpApi,
 )
-from waypost._server.api.http_server.cache import Cache
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import Parameters, read_body
 from waypost._server.api.http_server.router import Router, with_heads
@@ -39,7 +38,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
-from waypost.model import PLAIN_QUERY
+from waypost.model import PLAIN_QUERY, Revision
 
 _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
@@ -57,6 +56,7 @@ _LINEARIZABLE: Final = b"consistency=linearizable"
 class _EncodedService(msgspec.Struct, frozen=True, gc=False):
     """The parts of a resolve response that can be cached until the service changes."""
 
+    revision: Revision
     name: str
     instances: bytes
     tag: str
@@ -77,7 +77,9 @@ class RestApi(HttpApi[Operation]):
         self.streams = EventStreams()
         self.responses = SharedResponses()
         """The encoded instances of large services."""
-        self._encoded = Cache[_EncodedService](lambda: len(self.reads.catalog.services) + _SPARE)
+        self._encoded: dict[str, _EncodedService] = {}
+        """The responses for small services, which ``at_once`` builds without a task."""
+        self._whole = reads
         self.openapi = document(OPERATIONS)
         """The encoded OpenAPI document."""
 
@@ -152,18 +154,19 @@ class RestApi(HttpApi[Operation]):
         revision = catalog.service_revision(service)
         if revision is None:
             return None
-        cached = self._encoded.get(service, revision)
-        if cached is None:
+        cached = self._encoded.get(service)
+        if cached is None or cached.revision != revision:
             if is_large(catalog.rows(service)):
                 return None
             records = select(catalog.records(service), PLAIN_QUERY)
             instances = msgspec.json.encode([instance_view(record) for record in records])
             tag = etag([instances])
             headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
-            cached = _EncodedService(
-                self.reads.summary(service).shown_service, instances, tag, headers
-            )
-            self._encoded.put(service, revision, cached)
+            name = self.reads.summary(service).shown_service
+            if len(self._encoded) >= len(self._whole.catalog.services) + _SPARE:
+                self._encoded.clear()
+            cached = _EncodedService(revision, name, instances, tag, headers)
+            self._encoded[service] = cached
         return cached
 
     async def call(

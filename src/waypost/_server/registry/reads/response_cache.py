@@ -4,6 +4,10 @@ Serving a resolve request without filters takes one cache lookup and one socket 
 revision, age and source fields are encoded outside the cache. The asynchronous methods process a
 large service in time slices.
 
+The entries are keyed by service and removed when the service changes, so a lookup compares no
+versions and the catalog bounds the cache. Clients can send any number of distinct filters, so the
+filtered rows of a large service go to ``SharedResponses``, which has a size limit.
+
 Invariant: A cached response equals the encoded result of ``select`` on the current catalog.
 """
 

@@ -1,4 +1,8 @@
-"""Build each distinct response once, however many requests need it at the same time."""
+"""Build each distinct response once, however many requests need it at the same time.
+
+Use this module for responses that take several time slices to build, or whose keys clients choose.
+Nothing invalidates a value: each request names the version that it needs, and old values expire.
+"""
 
 import asyncio
 from collections import OrderedDict
