@@ -30,7 +30,7 @@ from waypost._client.view import WHY_MISSED, View
 from waypost._protocol import wire
 from waypost._protocol.queries import select
 from waypost.errors import WaypostError
-from waypost.model import Change, Instance, InstanceId, Query, Record, ServiceName, resolvable
+from waypost.model import Change, Instance, InstanceId, Query, Record, ServiceName, is_resolvable
 
 log = logging.getLogger("waypost.client")
 
@@ -91,7 +91,7 @@ class LastResort:
             for records in (self._removed, self._listed, self._usable):
                 records.pop(instance_id, None)
             may_have_expired = change.kind == "down" and record.why.startswith(_MAY_HAVE_EXPIRED)
-            if may_have_expired and not record.site and resolvable([record]):
+            if may_have_expired and not record.site and is_resolvable(record):
                 self._removed[instance_id] = self._usable[instance_id] = _marked(record)
                 self._responding.add(instance_id)
                 self._until_s = asyncio.get_running_loop().time() + wire.EXPIRED_MS / 1000

@@ -299,18 +299,24 @@ def is_pickable(record: Record) -> bool:
     )
 
 
-def resolvable(records: Iterable[Record]) -> list[Record]:
-    """Return the pickable instances, or the suspect instances if none is pickable.
+def is_resolvable(record: Record, *, has_pickable: bool = False) -> bool:
+    """Return True if the instance is pickable, or may be used because no instance is.
 
-    A suspect instance may only have lost its connection to the registry, so it is better than an
-    empty result.
+    ``has_pickable`` states whether the instance's service has a pickable instance. A suspect
+    instance may only have lost its connection to the registry, so it is better than an empty
+    result.
     """
+    return (
+        record.health in ("passing", "warning")
+        and not (record.suspect and has_pickable)
+        and record.instance.weight != 0
+    )
+
+
+def resolvable(records: Iterable[Record]) -> list[Record]:
+    """Return the pickable instances, or the suspect instances if none is pickable."""
     records = list(records)
-    return [r for r in records if is_pickable(r)] or [
-        r
-        for r in records
-        if r.suspect and r.health in ("passing", "warning") and r.instance.weight != 0
-    ]
+    return list(filter(is_pickable, records)) or list(filter(is_resolvable, records))
 
 
 def validate_service(name: str) -> ServiceName:

@@ -45,7 +45,7 @@ from waypost.model import (
     Revision,
     ServiceName,
     is_pickable,
-    resolvable,
+    is_resolvable,
 )
 
 SERF: Final = "serfHealth"
@@ -236,11 +236,11 @@ class CatalogView:
     def _is_fallback(self, record: Record) -> bool:
         """Return True if a suspect instance is returned when a client resolves its service."""
         service = record.instance.service
-        if not self.falls_back_to_suspects or not resolvable([record]):
+        if not self.falls_back_to_suspects or not record.suspect:
             return False
         if service not in self._has_pickable:
             self._has_pickable[service] = any(map(is_pickable, self._catalog.records(service)))
-        return not self._has_pickable[service]
+        return is_resolvable(record, has_pickable=self._has_pickable[service])
 
     # Services
 

@@ -58,7 +58,7 @@ from waypost.model import (
     Revision,
     ServiceName,
     is_pickable,
-    resolvable,
+    is_resolvable,
     written_name,
 )
 
@@ -273,10 +273,10 @@ class CatalogView:
             return None
         # A suspect instance is reported as UP only if its service has no healthy instance. The
         # service's other instances therefore only need to be loaded if this instance is suspect.
-        is_resolvable = bool(resolvable([record])) and not (
-            record.suspect and any(map(is_pickable, self._reads.catalog.records(service)))
-        )
-        encoded = encode(self._info(record, is_resolvable=is_resolvable), form)
+        catalog = self._reads.catalog
+        has_pickable = record.suspect and any(map(is_pickable, catalog.records(service)))
+        is_used = is_resolvable(record, has_pickable=has_pickable)
+        encoded = encode(self._info(record, is_resolvable=is_used), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
@@ -343,12 +343,12 @@ class CatalogView:
         view = ApplicationView(revision)
         async for key in cooperatively(await sorted_cooperatively(records)):
             record = records.pop(key)
-            is_resolvable = is_pickable(record) if has_pickable else bool(resolvable([record]))
-            status = status_of(record, is_resolvable=is_resolvable)
+            is_used = is_resolvable(record, has_pickable=has_pickable)
+            status = status_of(record, is_resolvable=is_used)
             if before and before.records.get(key) == record and before.infos[key].status == status:
                 view.add(before.records[key], before.infos[key], before)
             else:
-                view.add(record, self._info(record, is_resolvable=is_resolvable), None)
+                view.add(record, self._info(record, is_resolvable=is_used), None)
         latest = self._shown.get(service)
         if latest is None or latest.revision < revision:
             self._shown[service] = view

@@ -21,7 +21,7 @@ import msgspec
 
 from waypost._protocol.name_caches import name_cache
 from waypost._server.registry.chunking import Steps
-from waypost.model import Record, is_pickable, resolvable
+from waypost.model import Record, is_pickable, is_resolvable
 
 HEALTHY: Final = 1
 UNHEALTHY: Final = 2
@@ -86,7 +86,7 @@ def endpoints_of(records: Iterable[Record]) -> Steps[list[XdsEndpoint]]:
     for key in sorted(by_id):
         yield
         record = by_id.pop(key)
-        is_used = is_pickable(record) if has_pickable else resolvable([record])
+        is_used = is_resolvable(record, has_pickable=has_pickable)
         health = HEALTHY if is_used else _unused(record)
         host = numeric(record.instance.host)
         if not health or not host:

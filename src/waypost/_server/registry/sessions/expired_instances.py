@@ -24,7 +24,15 @@ from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import cooperatively
-from waypost.model import Change, InstanceId, InstanceKey, Record, Revision, ServiceName, resolvable
+from waypost.model import (
+    Change,
+    InstanceId,
+    InstanceKey,
+    Record,
+    Revision,
+    ServiceName,
+    is_resolvable,
+)
 
 PER_SERVICE_MAX: Final = 256
 """The maximum number of expired instances per service. Consumers test a connection to each one."""
@@ -71,7 +79,7 @@ class ExpiredInstances:
         """Add the instances that a log entry evicted, and forget those that it withdrew."""
         for record, owner in applied.evicted:
             self._forget(key_of(record))
-            if resolvable([record]):
+            if is_resolvable(record):
                 self._add(record, owner)
         for key in applied.withdrawn:
             self._forget(key)

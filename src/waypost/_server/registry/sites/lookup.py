@@ -23,7 +23,7 @@ from waypost.model import (
     ServiceName,
     dotted_name,
     is_pickable,
-    resolvable,
+    is_resolvable,
     written_name,
 )
 
@@ -128,7 +128,7 @@ def _rank(service: ServiceEntry | None, *, is_current: bool) -> int:
         return _ABSENT
     if any(map(is_pickable, map(unpack, service.rows.values()))):
         return _PICKABLE if is_current else _LAST_KNOWN
-    if resolvable(service.values()):
+    if any(map(is_resolvable, service.values())):
         return _SUSPECT if is_current else _LAST_KNOWN
     return _UNUSABLE
 
