@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.host_port import join_host_port, parse_host_port
-from waypost.errors import Invalid
+from waypost.errors import Invalid, shortened
 
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
@@ -83,7 +83,7 @@ def _parse_one(text: str, part: str) -> Address:
 
 
 def _invalid(text: str, what: str, remedy: str = _REMEDY) -> Invalid:
-    shown = text if len(text) <= 80 else text[:77] + "..."
+    shown = shortened(text, 80)
     return Invalid(f"The address {shown!r} is invalid: {what}. {remedy}", field="address")
 
 

@@ -15,7 +15,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.credentials import HEX_DIGITS_MIN, is_complete, is_random, secret_text
-from waypost.errors import Invalid, Unauthenticated
+from waypost.errors import Invalid, Unauthenticated, shortened
 from waypost.model import validate_service
 from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
@@ -145,8 +145,8 @@ def validate_identity_name(name: str) -> None:
     """Raise ``Invalid`` unless the text is a valid identity name."""
     if not _NAME.fullmatch(name):
         raise Invalid(
-            f"{name[:80]!r} is not a valid identity name. Use 1 to 64 letters, digits, '.', '_' "
-            "or '-', starting with a letter or a digit.",
+            f"{shortened(name, 80)!r} is not a valid identity name. Use 1 to 64 letters, digits, "
+            "'.', '_' or '-', starting with a letter or a digit.",
             field="name",
         )
     if name == OPERATOR:
@@ -197,8 +197,8 @@ def _canonical(
 def _checked(pattern: str) -> str:
     if len(pattern) > PATTERN_CHARS_MAX:
         raise Invalid(
-            f"The grant {pattern[:40]!r}... is longer than {PATTERN_CHARS_MAX} characters. Use a "
-            "shorter name or a prefix followed by '*'.",
+            f"The grant {shortened(pattern, 40)!r} is longer than {PATTERN_CHARS_MAX} characters. "
+            "Use a shorter name or a prefix followed by '*'.",
             field="grants",
         )
     return pattern

@@ -19,7 +19,7 @@ from typing import Literal, NewType
 
 import msgspec
 
-from waypost.errors import Invalid
+from waypost.errors import Invalid, shortened
 from waypost.model._caches import valid_hosts, valid_keys, valid_services, valid_texts
 from waypost.model._limits import (
     HOST_CHARS_MAX,
@@ -593,4 +593,4 @@ def _remember(valid: set[str], value: str) -> None:
 
 
 def _quoted(text: str) -> str:
-    return repr(text if len(text) <= 80 else text[:77] + "...")
+    return repr(shortened(text, 80))
