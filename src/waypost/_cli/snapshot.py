@@ -17,6 +17,7 @@ from waypost._cli.client_calls import report_failure
 from waypost._cli.options import is_given, json_option, server_option
 from waypost._cli.terminal import echo, sentence
 from waypost._client.admin import read_backup
+from waypost._protocol.files import sync_to_disk
 from waypost.errors import CorruptData, Unavailable, WaypostError
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
                 f"The downloaded snapshot is corrupt. {sentence(found.damage)} Try again."
             )
         part.rename(file)
-        _sync_directory(file.absolute().parent)
+        sync_to_disk(file.absolute().parent)
     except WaypostError as error:
         return report_failure(error, f"save a snapshot to {file}", by_http or server)
     except OSError as error:
@@ -164,14 +165,6 @@ def _problem(body: bytes) -> str:
         return str(msgspec.json.decode(body, type=dict[str, object]).get("detail", ""))
     except msgspec.MsgspecError:
         return ""
-
-
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 @snapshot.command()

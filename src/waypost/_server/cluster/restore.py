@@ -5,7 +5,6 @@ id and log history id (lineage) are all new, so other nodes and clients cannot m
 cluster for the old one. The directory has a temporary name until all of its contents are durable.
 """
 
-import os
 import secrets
 import shutil
 from pathlib import Path
@@ -19,6 +18,7 @@ from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
+from waypost._protocol.files import sync_to_disk
 from waypost._protocol.member_names import validate_member_name
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
@@ -107,7 +107,7 @@ def restore(
     if secret:
         NodeKeys(str(making), name).use(ClusterSecret(secret))
     making.rename(data_dir)
-    _sync_directory(data_dir.absolute().parent)
+    sync_to_disk(data_dir.absolute().parent)
     return Restored(
         data_dir=str(data_dir),
         name=name,
@@ -146,11 +146,3 @@ def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: 
         write_identity(disk, DirectoryIdentity(cluster=cluster, node=name, nid=nid, epoch=epoch))
     finally:
         disk.shut()
-
-
-def _sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from waypost._protocol.files import sync_to_disk
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
@@ -108,12 +109,12 @@ class ScheduledBackups:
             part.unlink(missing_ok=True)
 
     def _keep(self, part: Path) -> None:
-        _sync(part)
+        sync_to_disk(part)
         found, contents = inspect_snapshot(part)
         if found.damage or contents is None:
             raise CorruptData(f"The backup cannot be read back ({found.damage}). Check the disk.")
         newest = part.rename(self._folder / f"{self._prefix}{datetime.now(UTC):{_STAMP}}.snap")
-        _sync(self._folder)
+        sync_to_disk(self._folder)
         known = self._known()
         for each in known.keys() - worth_keeping(list(known)):
             # Never delete the backup that was just saved. If the system clock was set back, its
@@ -136,11 +137,3 @@ class ScheduledBackups:
                 [({}, self._every_s)],
             ),
         ]
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -7,6 +7,8 @@ import tempfile
 from pathlib import Path
 from typing import IO, Any
 
+from waypost._protocol.files import sync_to_disk
+
 
 def create_private(path: Path, content: bytes) -> None:
     """Create a file and sync it to disk. If the file already exists, leave it unchanged."""
@@ -17,13 +19,13 @@ def create_private(path: Path, content: bytes) -> None:
         pass
     finally:
         temporary.unlink()
-    _sync_directory(path.parent)
+    sync_to_disk(path.parent)
 
 
 def replace_private(path: Path, content: bytes) -> None:
     """Atomically write a file and sync it to disk, replacing any existing file."""
     _write_temporary(path, content).replace(path)
-    _sync_directory(path.parent)
+    sync_to_disk(path.parent)
 
 
 def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
@@ -60,13 +62,3 @@ def _write_temporary(path: Path, content: bytes) -> Path:
     finally:
         os.close(file)
     return temporary
-
-
-def _sync_directory(folder: Path) -> None:
-    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open or sync a directory.
-        return
-    file = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(file)
-    finally:
-        os.close(file)

@@ -47,17 +47,7 @@ async def fire(call: Call) -> BufferedResponse:
         query.one("tag"),
     )
     await call.written(await call.registry.keys.fire(event))
-    shown = EventView(
-        event.id,
-        event.name,
-        event.payload or None,
-        event.node,
-        event.service,
-        event.tag,
-        1,
-        0,
-    )
-    return call.plain(shown)
+    return call.plain(_view(event, 0))
 
 
 async def listing(call: Call) -> AsgiResponse:
@@ -65,10 +55,10 @@ async def listing(call: Call) -> AsgiResponse:
     name = call.query.one("name")
     index = await call.read(EventsTopic(call.reads, name))
     events = [each for each in call.reads.catalog.events.latest if name in ("", each.name)]
-    return await call.reply_shared(index, lambda: encode_array(map(_view, events)))
+    return await call.reply_shared(index, lambda: encode_array(_view(e, e.number) for e in events))
 
 
-def _view(event: UserEvent) -> EventView:
+def _view(event: UserEvent | FireEvent, number: int) -> EventView:
     return EventView(
         event.id,
         event.name,
@@ -77,5 +67,5 @@ def _view(event: UserEvent) -> EventView:
         event.service,
         event.tag,
         1,
-        event.number,
+        number,
     )

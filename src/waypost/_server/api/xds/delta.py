@@ -96,14 +96,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                 )
                 subscription.dirty[name] = None
 
-    def _compose(self, kind: Kind) -> Response | None:
-        subscription = self._subscriptions.get(kind)
-        if (
-            subscription is None
-            or subscription.outstanding is not None
-            or not (subscription.dirty or subscription.owes)
-        ):
-            return None
+    def _compose(self, kind: Kind, subscription: _DeltaSubscription) -> Response | None:
         changed: dict[str, Resource] = {}
         gone: list[str] = []
         left: dict[str, None] = {}

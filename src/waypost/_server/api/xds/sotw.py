@@ -101,14 +101,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
             # unsubscribes.
             del subscription.sent[name]
 
-    def _compose(self, kind: Kind) -> Response | None:
-        subscription = self._subscriptions.get(kind)
-        if (
-            subscription is None
-            or subscription.outstanding is not None
-            or not (subscription.dirty or subscription.owes)
-        ):
-            return None
+    def _compose(self, kind: Kind, subscription: _SotwSubscription) -> Response | None:
         changed: dict[str, Resource] = {}
         gone: list[str] = []
         left: dict[str, None] = {}

@@ -226,11 +226,14 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
     def take(self) -> Response | None:
         """Return the next response to send, or None if there is nothing to send."""
         for kind in IN_ORDER:
-            response = self._compose(kind)
-            if response is not None:
+            subscription = self._subscriptions.get(kind)
+            if subscription is None or subscription.outstanding is not None:
+                continue
+            is_due = subscription.dirty or subscription.owes
+            if is_due and (response := self._compose(kind, subscription)) is not None:
                 return response
         return None
 
     @abstractmethod
-    def _compose(self, kind: Kind) -> Response | None:
-        """Build the next response for one resource type, or return None if none is due."""
+    def _compose(self, kind: Kind, subscription: _SubscriptionT) -> Response | None:
+        """Build the next response for one resource type, or return None if nothing changed."""
