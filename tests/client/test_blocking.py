@@ -12,16 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import waypost
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, NoInstance, Superseded, Unavailable
-
-
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
 
 
 @pytest.fixture

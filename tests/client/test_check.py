@@ -2,15 +2,12 @@
 
 import asyncio
 import socket
-from collections.abc import Iterator
 
 import pytest
 
 import waypost
 from waypost._client.check import Check, complete_checks
 from waypost._protocol.health_checks import Check as Declared
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.errors import Invalid
 
 
@@ -93,13 +90,6 @@ async def test_invalid_check_is_rejected_before_any_request(
         with pytest.raises(Invalid) as refused:
             registry.register("orders", port=8080, checks=checks)
         assert refused.value.field == field
-
-
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
 
 
 def closed_port() -> int:

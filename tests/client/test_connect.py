@@ -1,21 +1,11 @@
 import asyncio
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import waypost
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
-
-
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
 
 
 def test_the_same_call_serves_async_with_and_with(address: str) -> None:

@@ -92,8 +92,8 @@ def of_another_registry() -> x509.Certificate:
     return node_certificate("a", KEY, ec.generate_private_key(ec.SECP256R1()))
 
 
-def that_names_the_registry_and_signs_itself() -> x509.Certificate:
-    """As a node's, with the registry's public key, which everybody can see."""
+def signed_again(key: ec.EllipticCurvePrivateKey, without_oid: str = "") -> x509.Certificate:
+    """Copy a genuine node certificate, optionally without one extension, and sign the copy."""
     genuine = node_certificate("a", KEY, REGISTRY)
     builder = x509.CertificateBuilder(
         genuine.issuer,
@@ -102,28 +102,19 @@ def that_names_the_registry_and_signs_itself() -> x509.Certificate:
         genuine.serial_number,
         genuine.not_valid_before_utc,
         genuine.not_valid_after_utc,
-        list(genuine.extensions),
+        [each for each in genuine.extensions if each.oid.dotted_string != without_oid],
     )
-    return builder.sign(KEY, hashes.SHA256())
+    return builder.sign(key, hashes.SHA256())
+
+
+def that_names_the_registry_and_signs_itself() -> x509.Certificate:
+    """As a node's, with the registry's public key, which everybody can see."""
+    return signed_again(KEY)
 
 
 def that_the_registry_signed_for_another_purpose() -> x509.Certificate:
     """Such as one for HTTPS: it names no registry."""
-    genuine = node_certificate("a", KEY, REGISTRY)
-    builder = x509.CertificateBuilder(
-        genuine.issuer,
-        genuine.subject,
-        KEY.public_key(),
-        genuine.serial_number,
-        genuine.not_valid_before_utc,
-        genuine.not_valid_after_utc,
-        [
-            each
-            for each in genuine.extensions
-            if each.oid.dotted_string != certificates.REGISTRY_OF_NODE
-        ],
-    )
-    return builder.sign(REGISTRY, hashes.SHA256())
+    return signed_again(REGISTRY, certificates.REGISTRY_OF_NODE)
 
 
 @pytest.mark.parametrize(

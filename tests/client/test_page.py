@@ -5,26 +5,15 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "python.md"
 BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-
-
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
 
 
 @pytest.fixture

@@ -3,15 +3,13 @@
 import asyncio
 import logging
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
 
 import waypost
 from waypost._client.registry import Registry
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
 from waypost.errors import (
     Invalid,
     NoInstance,
@@ -20,13 +18,6 @@ from waypost.errors import (
     UnknownInstance,
     UnknownService,
 )
-
-
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
 
 
 @asynccontextmanager

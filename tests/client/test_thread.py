@@ -9,15 +9,6 @@ import pytest
 from tests.client.test_blocking import run_python
 
 import waypost
-from waypost._server.app import ServerThread
-from waypost._server.config import ServerConfig
-
-
-@pytest.fixture(scope="module")
-def address() -> Iterator[str]:
-    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.server.native_address
-    thread.stop()
 
 
 @pytest.fixture

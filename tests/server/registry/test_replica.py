@@ -3,12 +3,12 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.server.registry.test_write_forwarding import RecordingOwner
 
 from waypost._protocol.commands import (
     Command,
     Deregister,
     Origin,
-    Outcome,
     PutKey,
     Refused,
     Register,
@@ -21,18 +21,6 @@ from waypost._server.catalog.transactions import decode_transacted
 from waypost._server.registry.writes.replica import BATCH_BYTES_MAX, Replica
 from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import Instance
-
-
-class RecordingOwner:
-    def __init__(self) -> None:
-        self.responses: list[tuple[int, int, list[Outcome]]] = []
-        self.failures: list[tuple[int, str]] = []
-
-    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.responses.append((request_id, revision, outcomes))
-
-    def failed(self, request_id: int, error: WaypostError) -> None:
-        self.failures.append((request_id, error.code))
 
 
 def register(n: int) -> list[Command]:
@@ -130,7 +118,7 @@ def test_those_who_wait_for_a_batch_that_failed_hear_why(error: WaypostError) ->
 
     replica.refused(batch_id, error)
 
-    assert owner.failures == [(5, error.code)]
+    assert [(n, each.code) for n, each in owner.errors] == [(5, error.code)]
     assert replica.waiting_commands == 0
 
 
@@ -147,7 +135,7 @@ def test_oversized_batch_is_split_into_several_entries() -> None:
         replica.refused(batch_id, Unavailable("no"))
 
     assert sizes == [[900_000, 0], [300_000, 0], [0, BATCH_BYTES_MAX + 1], [300_000, 0]]
-    assert [request_id for request_id, _ in owner.failures] == list(range(6)), "in their order"
+    assert [request_id for request_id, _ in owner.errors] == list(range(6)), "in their order"
     assert replica.waiting_bytes == 0
 
 
@@ -173,6 +161,6 @@ def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
 
     replica.refuse_all(Unavailable("the end"))
 
-    request_ids = [t for t, _, _ in owner.responses] + [t for t, _ in owner.failures]
+    request_ids = [t for t, _, _ in owner.responses] + [t for t, _ in owner.errors]
     assert sorted(request_ids) == list(range(1, offered + 1))
     assert replica.waiting_commands == replica.waiting_bytes == 0

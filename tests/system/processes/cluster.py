@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -138,6 +138,14 @@ class ClusterProcesses:
         for node in self.nodes.values():
             node.wait_ready()
         return self
+
+    @contextlib.contextmanager
+    def started(self) -> Iterator["ClusterProcesses"]:
+        """Run the nodes for the duration of a ``with`` block."""
+        try:
+            yield self.start()
+        finally:
+            self.stop()
 
     def join(self, name: str, seed: NodeProcess) -> NodeProcess:
         """Start one more node."""

@@ -23,11 +23,8 @@ COUNT = 24
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    processes = ClusterProcesses(tmp_path)
-    try:
-        yield processes.start()
-    finally:
-        processes.stop()
+    with ClusterProcesses(tmp_path).started() as processes:
+        yield processes
 
 
 class Api:

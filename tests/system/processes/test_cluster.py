@@ -14,11 +14,8 @@ Scenario = Callable[[ClusterProcesses], Awaitable[None]]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    processes = ClusterProcesses(tmp_path)
-    try:
-        yield processes.start()
-    finally:
-        processes.stop()
+    with ClusterProcesses(tmp_path).started() as processes:
+        yield processes
 
 
 async def test_acknowledged_writes_survive_leader_failure_on_every_node(

@@ -10,11 +10,8 @@ from tests.system.real_clients.over_http import Api
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
     """A three-node cluster with all APIs enabled."""
-    processes = ClusterProcesses(tmp_path)
-    try:
-        yield processes.start()
-    finally:
-        processes.stop()
+    with ClusterProcesses(tmp_path).started() as processes:
+        yield processes
 
 
 @pytest.fixture

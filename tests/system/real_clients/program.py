@@ -1,11 +1,12 @@
 """Run a third-party program as a process and capture its log."""
 
+import json
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from tests.system.real_clients.over_http import eventually
 
@@ -70,6 +71,16 @@ class Program:
     def is_ready(self) -> bool:
         """Whether it does what it is there for."""
         return True
+
+    def command(self, line: str) -> Any:
+        """Send a line to a program that ``talks``, and return its decoded JSON response."""
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        self.process.stdin.write(f"{line}\n")
+        self.process.stdin.flush()
+        response = self.process.stdout.readline()
+        assert response, f"the client ended: {self.log()}"
+        return json.loads(response)
 
     def log(self) -> str:
         """The end of what it said."""

@@ -1,12 +1,10 @@
 """Run real Eureka clients as processes that register and report the instances they discover."""
 
-import json
 import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from tests.system.processes.cluster import ClusterProcesses
 from tests.system.real_clients.cached import cached
@@ -23,16 +21,6 @@ class Client(Program):
 
     def __init__(self, directory: Path, command: Sequence[str]) -> None:
         super().__init__(directory, command, talks=True)
-
-    def command(self, line: str) -> Any:
-        """Have it do something; returns what it answers."""
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.write(f"{line}\n")
-        self.process.stdin.flush()
-        response = self.process.stdout.readline()
-        assert response, f"the client ended: {self.log()}"
-        return json.loads(response)
 
     def see(self, app: str) -> dict[str, str]:
         """The instances of an application that it knows, and their statuses."""

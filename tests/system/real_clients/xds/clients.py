@@ -58,13 +58,7 @@ class GrpcClient(Program):
 
     def call(self, count: int) -> CallCounts:
         """Make so many calls, one after the other."""
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.write(f"{count}\n")
-        self.process.stdin.flush()
-        line = self.process.stdout.readline()
-        assert line, f"the client ended: {self.log()}"
-        counts: CallCounts = json.loads(line)
+        counts: CallCounts = self.command(str(count))
         return counts
 
 

@@ -15,11 +15,8 @@ from waypost._server.api.xds.server import SERVICE
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    processes = ClusterProcesses(tmp_path, "--xds-port", "0")
-    try:
-        yield processes.start()
-    finally:
-        processes.stop()
+    with ClusterProcesses(tmp_path, "--xds-port", "0").started() as processes:
+        yield processes
 
 
 def version_received(address: str, version: str) -> str:

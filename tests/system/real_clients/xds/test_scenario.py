@@ -23,11 +23,8 @@ CALLERS: dict[str, Make] = {
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    processes = ClusterProcesses(tmp_path, "--xds-port", "0")
-    try:
-        yield processes.start()
-    finally:
-        processes.stop()
+    with ClusterProcesses(tmp_path, "--xds-port", "0").started() as processes:
+        yield processes
 
 
 @pytest.fixture
