@@ -48,7 +48,7 @@ async def test_a_view_is_current_though_the_event_loop_was_busy_while_it_changed
 
 
 def test_all_clients_of_a_process_share_one_thread_that_ends_with_the_last(address: str) -> None:
-    before = len(client_threads())  # of other tests' fixtures
+    before = set(client_threads())  # The thread of an earlier test may still be ending.
 
     async def run() -> None:
         async with (
@@ -62,9 +62,9 @@ def test_all_clients_of_a_process_share_one_thread_that_ends_with_the_last(addre
                 assert len(client_threads()) == 1
 
     asyncio.run(run())
-    for thread in client_threads()[before:]:
+    for thread in set(client_threads()) - before:
         thread.join(10)
-    assert len(client_threads()) == before
+    assert set(client_threads()) <= before
 
 
 def test_a_client_whose_loop_was_closed_under_it_deregisters(
