@@ -1,6 +1,7 @@
 """Queued work shares one budget per iteration, and never holds up work of another priority."""
 
 import asyncio
+from functools import partial
 from time import thread_time
 
 import pytest
@@ -37,6 +38,19 @@ async def test_long_tasks_share_one_budget() -> None:
 
     assert await most_per_iteration(asyncio.gather(*(task() for _ in range(50))), done) <= 12
     assert len(done) == 150
+
+
+async def test_short_callbacks_run_a_few_hundred_at_a_time() -> None:
+    done: list[int] = []
+
+    async def all_done() -> None:
+        while len(done) < 2_000:
+            await asyncio.sleep(0)
+
+    for number in range(2_000):
+        scheduler().defer(partial(done.append, number))
+
+    assert await most_per_iteration(asyncio.gather(all_done()), done) <= 256
 
 
 @pytest.mark.parametrize("is_canceled", [False, True])

@@ -27,10 +27,10 @@ heartbeat interval. Slices are measured in CPU time, so a busy machine does not 
 be split.
 """
 _STEPS_MAX: Final = 256
-"""The maximum number of steps of a fan-out per slice.
+"""The maximum number of queued callbacks, or of steps of a fan-out, per slice.
 
-uvloop postpones socket writes to the end of the iteration, so the slice does not include their
-cost. This many writes take a few milliseconds.
+uvloop postpones writing to a socket and closing it, so the slice does not include their cost. This
+many of them take a few milliseconds.
 """
 STALL_WINDOW_S: Final = 60.0
 """The minimum time for which a stall is reported. It covers the usual scrape intervals."""
@@ -56,6 +56,7 @@ class Scheduler:
         self._queues = [deque[Callback]() for _ in Priority]
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
+        self._is_spent = False
         self._until_cpu_s = 0.0
         self._check_at_s = 0.0
         """The earliest wall-clock time at which the slice can end.
@@ -85,6 +86,8 @@ class Scheduler:
         """Return True if the caller may take another step in this iteration."""
         if perf_counter() < self._check_at_s:
             return True
+        if self._is_spent:
+            return False
         if not self._is_scheduled:
             # The loop may have iterated any number of times since the slice began. Start a new
             # slice, and schedule ``_iterate`` so that only one begins in this iteration.
@@ -92,13 +95,21 @@ class Scheduler:
             self._begin_slice()
         left_s = self._until_cpu_s - thread_time()
         self._check_at_s = perf_counter() + left_s
-        return left_s > 0
+        self._is_spent = left_s <= 0
+        return not self._is_spent
 
     def defer(self, callback: Callback, priority: Priority = Priority.BULK) -> None:
         """Queue a callback for a later iteration. It runs in an empty ``contextvars`` context."""
         self._queues[priority].append(callback)
         if not self._is_scheduled:
             self._schedule()
+
+    def call(self, callback: Callback, priority: Priority = Priority.BULK) -> None:
+        """Run a callback now if there is time, and queue it otherwise."""
+        if self.has_time():
+            callback()
+        else:
+            self.defer(callback, priority)
 
     def run(self, steps: Iterator[None]) -> None:
         """Exhaust a generator that yields before each step, starting now if there is time."""
@@ -112,6 +123,7 @@ class Scheduler:
         asyncio.get_running_loop().call_soon(self._iterate, context=Context())
 
     def _begin_slice(self) -> None:
+        self._is_spent = False
         self._until_cpu_s = thread_time() + TIME_SLICE_S
         self._check_at_s = perf_counter() + TIME_SLICE_S
 
@@ -122,7 +134,7 @@ class Scheduler:
             self._schedule()
             for queue in filter(None, self._queues):
                 self._begin_slice()
-                for _ in range(len(queue)):
+                for _ in range(min(len(queue), _STEPS_MAX)):
                     queue.popleft()()
                     if not self.has_time():
                         break

@@ -8,11 +8,15 @@ import pytest
 import uvloop
 from tests.server.api.native.test_connection import fill
 from tests.server.api.native.world import World, opened, until
+from tests.server.registry.test_scheduler import most_per_iteration, work
 
 from waypost._protocol import wire
+from waypost._server.api.native.connection import NativeConnection
+from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.scheduler import TIME_SLICE_S
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
@@ -227,3 +231,24 @@ async def test_a_loop_that_stood_still_closes_nobody(world: World) -> None:
 
     assert len(world.server.connections) == 1
     await peer.fence()
+
+
+@pytest.mark.parametrize("event", ["close", "abort", "idle check"])
+async def test_many_connections_are_handled_a_few_at_a_time(
+    world: World, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers, done = [await world.connect() for _ in range(40)], list[int]()
+
+    def step(*_: object, **__: object) -> None:
+        work(TIME_SLICE_S / 4)
+        done.append(0)
+
+    if event == "idle check":
+        monkeypatch.setattr(NativeConnection, "check_idle", step)
+    else:
+        monkeypatch.setattr(RequestHandler, "end", step)
+        for peer in peers:
+            getattr(peer, event)()
+
+    all_done = asyncio.gather(until(lambda: len(done) >= len(peers)))
+    assert await most_per_iteration(all_done, done) <= 15

@@ -145,10 +145,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._is_discarding = True
         self._unparsed.clear()
-        if self._scheduler.has_time():
-            self._release()
-        else:
-            self._scheduler.defer(self._release, Priority.INPUT)
+        self._scheduler.call(self._release, Priority.INPUT)
 
     def eof_received(self) -> bool:
         """Close the connection, in a later slice if there is unparsed input or no time left."""

@@ -198,8 +198,10 @@ class NativeConnection(asyncio.Protocol):
         self._handler.catch_up()
 
     def eof_received(self) -> bool:
-        """Close the connection after the frames that are waiting for a time slice."""
-        if self.transport is None or self.is_tls or not (self._held_back and self._is_resuming):
+        """Close the connection within a time slice, after the frames that are waiting for one."""
+        if self.transport is None or self.is_tls:
+            return False  # A TLS transport always closes itself.
+        if self._scheduler.has_time() and not (self._held_back and self._is_resuming):
             return False
         self._scheduler.defer(self._close_when_handled, Priority.INPUT)
         return True
@@ -209,9 +211,13 @@ class NativeConnection(asyncio.Protocol):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._is_open, self.transport = False, None
+        self._held_back.clear()
+        self._scheduler.call(self._release, Priority.INPUT)
+
+    def _release(self) -> None:
         """Release the connection's resources and start the session's grace period."""
         self._leave()
-        self._held_back.clear()
         self._handler.end(is_node_leaving=self._is_leaving)
 
     def _leave(self) -> None:

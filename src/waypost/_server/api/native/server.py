@@ -15,6 +15,7 @@ from collections import deque
 from typing import Final
 
 from waypost._server.api.native.connection import NativeConnection
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
@@ -220,12 +221,14 @@ class NativeServer:
         while True:
             due = loop.time() + _IDLE_CHECK_S
             await asyncio.sleep(_IDLE_CHECK_S)
-            if loop.time() - due > _IDLE_CHECK_S / 2:
-                # The event loop was blocked, so frames from active clients may still be unread.
-                # Skip this check to avoid mistaking those clients for idle ones.
-                continue
             # If clients are being moved to other nodes, notify the next batch now. Otherwise,
             # clients that fail to move would hold up the rest.
             self._send_going(LEAVING_MAX)
-            for connection in self.connections:
-                connection.check_idle()
+            async for connection in cooperatively(self.connections):
+                if loop.time() - due > _IDLE_CHECK_S / 2:
+                    # The event loop was blocked, so frames from active clients may still be unread.
+                    # End this check to avoid mistaking those clients for idle ones.
+                    break
+                due = loop.time()
+                if connection in self._connections:
+                    connection.check_idle()
