@@ -45,7 +45,7 @@ def test_a_cursor_is_told_what_came_after_it_and_nothing_else() -> None:
     assert revisions(history.since("orders", 99)) == []
     assert revisions(history.since("carts", 1)) == [2, 4, 6]
     assert revisions(history.since("nobody", 0)) == []
-    assert revisions(history.since_all(4)) == [5, 6, 7]
+    assert revisions(history.since("", 4)) == [5, 6, 7]
 
 
 def test_the_changes_of_the_last_minutes_are_told_or_that_some_may_be_gone() -> None:
@@ -69,9 +69,9 @@ def test_a_cursor_below_the_floor_gets_no_answer() -> None:
     history.begin_after(10, 0)
 
     assert history.since("orders", 9) is None
-    assert history.since_all(9) is None
+    assert history.since("", 9) is None
     assert history.since("orders", 10) == []
-    assert history.since_all(10) == []
+    assert history.since("", 10) == []
 
     add(history, change(12))
     assert history.since("orders", 9) is None
@@ -85,8 +85,8 @@ def test_the_number_of_changes_is_bounded_over_all_services() -> None:
 
     assert len(history) == 3
     assert history.floor == 7
-    assert revisions(history.since_all(7)) == [8, 9, 10]
-    assert history.since_all(6) is None
+    assert revisions(history.since("", 7)) == [8, 9, 10]
+    assert history.since("", 6) is None
 
 
 def test_a_question_about_a_quiet_service_opens_only_its_own_block() -> None:
@@ -174,7 +174,7 @@ def test_an_answer_is_complete_or_withheld(
         add(history, *fresh)
         assert len(history) < changes_max + 3, "it is what it must be, and the rest of a list"
         for cursor in range(revision + 1):
-            every = history.since_all(cursor)
+            every = history.since("", cursor)
             assert (every is None) == (cursor < history.floor)
             assert every is None or every == [c for c in changes if c.revision > cursor]
             for name in ("service-0", "service-1", "service-2"):

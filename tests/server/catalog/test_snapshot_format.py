@@ -141,8 +141,8 @@ def test_the_history_of_an_older_snapshot_begins_at_its_revision() -> None:
     loaded = load(dump(catalog, with_history=False))
 
     assert loaded.history.floor == 50
-    assert loaded.history.since_all(49) is None
-    assert loaded.history.since_all(50) == []
+    assert loaded.history.since("", 49) is None
+    assert loaded.history.since("", 50) == []
     assert all(loaded.since(name, 50) == [] for name in loaded.service_names())
 
 

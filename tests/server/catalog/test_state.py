@@ -787,8 +787,8 @@ def test_a_quiet_service_is_known_to_be_unchanged_however_short_the_history() ->
 
     assert feed.catalog.since("quiet", 1) == []
     assert feed.catalog.since("quiet", 0) is None
-    assert feed.catalog.history.since_all(1) is None
-    assert feed.catalog.history.since_all(10) == feed.changes
+    assert feed.catalog.history.since("", 1) is None
+    assert feed.catalog.history.since("", 10) == feed.changes
 
 
 def test_a_refusal_carries_the_code_of_an_error_and_says_what_to_do() -> None:

@@ -249,10 +249,12 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
                     for each in self.naive.changes
                     if each[0] > cursor and each[2]["service"] == service
                 ]
+                assert self.catalog.may_have_changed(service, cursor) or not expected
                 if changes is None:
                     assert cursor < floor
                     continue
                 assert [(c.revision, c.kind, shown(c.record), c.at_ms) for c in changes] == expected
+                assert self.catalog.may_have_changed(service, cursor) == bool(expected)
 
     @invariant()
     def the_counts_are_right(self) -> None:

@@ -83,7 +83,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.service_revision": lambda v: v.catalog.service_revision(SECRET),
     "catalog.records": lambda v: v.catalog.records(SECRET),
     "catalog.rows": lambda v: v.catalog.rows(SECRET),
-    "catalog.since": lambda v: v.catalog.since(SECRET, 0),
+    "catalog.may_have_changed": lambda v: v.catalog.may_have_changed(SECRET, 0),
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
     "catalog.declared": lambda v: v.catalog.declared(RECORD),
     "catalog.ttl_ms_of": lambda v: v.catalog.ttl_ms_of(RECORD),

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,6 +12,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.chunking import at_once
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Watches
 from waypost.model import Instance
 
@@ -313,3 +315,40 @@ def test_rounds_that_are_split_deliver_every_change_once_and_in_order(actions: l
     for reader in readers:
         assert reader.view == world.state("a")
         assert reader.revisions == sorted(reader.revisions)
+
+
+def changed_often(world: World, count: int, changes: int) -> int:
+    """Register ``count`` instances and change some. Return the revision before the changes."""
+    world.apply(*(register("orders", n) for n in range(count)))
+    before = world.catalog.revision
+    for first in range(0, changes, 100):
+        world.apply(*(register("orders", n % count, f"v{n}") for n in range(first, first + 100)))
+    return before
+
+
+@pytest.mark.parametrize("service", ["orders", ALL])
+def test_long_history_is_sent_in_steps(service: str) -> None:
+    world, reader, rounds = World(), Reader(), list[Iterator[None]]()
+    world.watches = Watches(world.catalog, rounds.append)
+    since = changed_often(world, 6_000, 6_000)
+
+    world.watches.begin(service, reader, since, confirms=True)
+    assert 0 < len(reader.view) < 3_000
+    world.apply(register("orders", 0, "meanwhile"))
+    while rounds:
+        at_once(rounds.pop())
+
+    assert reader.view == world.state(service)
+    assert reader.revisions == sorted(set(reader.revisions))
+    assert reader.revisions[-1] == world.catalog.revision
+
+
+def test_long_history_of_a_small_service_is_replaced_by_a_snapshot() -> None:
+    world, reader = World(), Reader()
+    world.apply(register("orders", 10))
+    since = changed_often(world, 10, 6_000)
+
+    world.watches.begin("orders", reader, since, confirms=True)
+
+    assert reader.view == world.state("orders")
+    assert reader.notifications == 1

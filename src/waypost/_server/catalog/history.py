@@ -182,25 +182,28 @@ class History:
             self._size -= oldest.size
             self.begin_after(oldest.revision, oldest.at_ms)
 
-    def since(self, service: ServiceName, revision: Revision) -> list[Change] | None:
-        """Return a service's changes after a revision, or None if some may have been dropped."""
+    def since(
+        self, service: ServiceName, revision: Revision, until: Revision | None = None
+    ) -> list[Change] | None:
+        """Return the changes after a revision, or None if some may have been dropped.
+
+        An empty ``service`` selects all services. ``until`` is the last revision to include.
+        """
         if revision < self.floor:
             return None
-        checksum = _checksums([service])
-        blocks = [block for block in self._blocks_after(revision) if checksum in block.services]
-        entries = _entries(blocks, self.latest if service in self._latest_services else [])
-        later = (entry for entry in entries if entry.revision > revision)
-        return [change for entry in later for change in entry.unpacked((service,))]
+        entries = self.entries(revision, service)
+        if until is not None:
+            entries = takewhile(lambda entry: entry.revision <= until, entries)
+        services = (service,) if service else None
+        return [change for entry in entries for change in entry.unpacked(services)]
 
-    def since_all(self, revision: Revision) -> list[Change] | None:
-        """Return all changes after a revision, or None if some have been dropped."""
-        if revision < self.floor:
-            return None
-        return [change for entry in self.entries(revision) for change in entry.unpacked()]
+    def entries(self, after: Revision = 0, service: ServiceName = "") -> Iterator[EntryChanges]:
+        """Iterate over the entries after a revision. Entries added later are not included.
 
-    def entries(self, after: Revision = 0) -> Iterator[EntryChanges]:
-        """Iterate over the entries after a revision. Entries added later are not included."""
-        entries = _entries(self._blocks_after(after), self.latest.copy())
+        If ``service`` is not empty, entries that do not change that service may be omitted.
+        """
+        latest = self.latest.copy() if not service or service in self._latest_services else []
+        entries = _entries(self.blocks_after(after, service), latest)
         return (entry for entry in entries if entry.revision > after)
 
     def containing(
@@ -222,7 +225,7 @@ class History:
                         yield entry.wall_ms, Change(entry.revision, kind, unpack(row), entry.at_ms)
 
         latest = self.latest.copy()
-        for block in self._blocks_after(after):
+        for block in self.blocks_after(after):
             if has_part(packed := zstandard.decompress(block.entries)):
                 yield from found_in(_decode_entries(packed))
             yield None
@@ -256,8 +259,11 @@ class History:
                 )
                 yield from (entry for entry in entries if entry.revision < before)
 
-    def _blocks_after(self, revision: Revision) -> list[Block]:
-        return [*takewhile(lambda block: block.revision > revision, reversed(self.blocks))][::-1]
+    def blocks_after(self, revision: Revision, service: ServiceName = "") -> list[Block]:
+        """Return the blocks that may have changes after a revision, for one service or for all."""
+        checksum = _checksums([service]) if service else b""
+        later = takewhile(lambda block: block.revision > revision, reversed(self.blocks))
+        return [block for block in later if checksum in block.services][::-1]
 
 
 def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryChanges]:

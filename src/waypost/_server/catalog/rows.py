@@ -8,13 +8,14 @@ Invariant: a row is exactly the output of ``pack`` for its record, so rows are i
 node.
 """
 
-from collections.abc import Callable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterator, Sequence
+from copy import copy
+from itertools import accumulate
 from typing import Final
 
 import msgspec
 
-from waypost.model import Instance, Record, ServiceName
+from waypost.model import Instance, InstanceId, Record, ServiceName
 
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
@@ -35,17 +36,32 @@ def has_address_of(row: Row, instance: Instance) -> bool:
 class Records:
     """The records of a set of services at one revision, decoded lazily."""
 
-    def __init__(self, by_service: dict[ServiceName, list[Row]]) -> None:
-        self._by_service = by_service
+    def __init__(self, names: list[ServiceName], tables: list[dict[InstanceId, Row]]) -> None:
+        """Copy the rows of each service. ``tables`` has one item for each of ``names``.
+
+        The copy cannot be split into time slices. It is one list, because allocating a list for
+        each of 50,000 services takes five times as long.
+        """
+        self._names = names
+        self._rows = [row for rows in tables for row in rows.values()]
+        self._starts = [0, *accumulate(map(len, tables))]
+        self._included: Sequence[int] = range(len(self._names))
+        self._count = len(self._rows)
 
     def __len__(self) -> int:
-        return sum(map(len, self._by_service.values()))
+        return self._count
 
     def __iter__(self) -> Iterator[Record]:
         return map(unpack, self.rows())
 
     def rows(self) -> Iterator[Row]:
-        return chain.from_iterable(self._by_service.values())
+        """Yield the rows, ordered by service name."""
+        for number in sorted(self._included, key=self._names.__getitem__):
+            yield from self._rows[self._starts[number] : self._starts[number + 1]]
 
     def only(self, is_wanted: Callable[[ServiceName], bool]) -> "Records":
-        return Records({name: rows for name, rows in self._by_service.items() if is_wanted(name)})
+        """Return the records of the services for which ``is_wanted`` returns True."""
+        part = copy(self)
+        part._included = [number for number in self._included if is_wanted(self._names[number])]
+        part._count = sum(self._starts[n + 1] - self._starts[n] for n in part._included)
+        return part

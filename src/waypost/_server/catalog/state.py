@@ -237,12 +237,22 @@ class Catalog:
                 return self.checks.find(key, "", check_id)
         return None
 
-    def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:
-        """Return a service's changes after a revision, or None if some may have been dropped."""
+    def since(
+        self, name: ServiceName, revision: Revision, until: Revision | None = None
+    ) -> list[Change] | None:
+        """Return the result of ``History.since``, or [] if the service is known to be unchanged."""
         service = self.services.by_name.get(name)
         if service is not None and service.revision <= revision:
             return []
-        return self.history.since(name, revision)
+        return self.history.since(name, revision, until)
+
+    def may_have_changed(self, name: ServiceName, revision: Revision) -> bool:
+        """Return False if it is certain that a service has not changed after a revision."""
+        service = self.services.by_name.get(name)
+        if service is not None:
+            return service.revision > revision
+        entries = self.history.entries(revision, name)
+        return revision < self.history.floor or any(name in each.services() for each in entries)
 
     # Snapshots and transactions
 

@@ -261,10 +261,12 @@ async def test_many_watches_of_a_client_that_does_not_read_wait_for_one_another(
 
     views: dict[int, dict[str, str]] = {watch: {} for watch in watches}
     while any(set(view.values()) != {"2"} for view in views.values()):
-        _, watch, body = await peer.frame()
-        for change in wire.decode_changes(body).changes:
-            instance = change.record.instance
-            views[watch][instance.id] = instance.version
+        kind, watch, body = await peer.frame()
+        if kind == wire.SNAPSHOT:
+            records = list(wire.decode_snapshot(body).records)
+        else:
+            records = [change.record for change in wire.decode_changes(body).changes]
+        views[watch] |= {each.instance.id: each.instance.version for each in records}
         assert slow.transport is not None
         assert slow.transport.get_write_buffer_size() < 4 * MEGABYTE
 

@@ -236,8 +236,7 @@ class ServiceTopic:
         catalog = self._reads.catalog
         if catalog.service(self._name) is not None:
             return service_index(catalog, self._name) > since
-        changes = catalog.since(self._name, since)
-        return changes is None or bool(changes)
+        return catalog.may_have_changed(self._name, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever the service changes. Return a function that cancels the watch.

@@ -3,7 +3,8 @@
 The changes that one entry makes to a service form a ``ChangeBatch``, which each API encodes once
 for all of its watchers. A watcher with a full buffer is skipped until the buffer drains. It then
 receives the latest change of each instance that it missed, or a snapshot if that is shorter. The
-server therefore stores one revision per watcher instead of a queue.
+server therefore stores one revision per watcher instead of a queue. A long history is sent in
+several steps, each of which ends at the state of an earlier revision.
 
 A watcher can confirm the revisions that it has applied. A drain waits until every watcher of the
 service has confirmed the drain's revision.
@@ -19,8 +20,10 @@ catalog's revision.
 """
 
 import asyncio
+from bisect import bisect
 from collections import ChainMap
 from collections.abc import Callable, Collection
+from itertools import accumulate
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -34,6 +37,11 @@ from waypost.model import Change, ServiceName
 
 ALL: Final = ""
 """The service name that selects all services in a watch."""
+_REPLAYED_BYTES: Final = 128 << 10
+"""The amount of history to send to a watcher in one step.
+
+This is about 1,000 changes, which the slowest API decodes and encodes in about 15 ms.
+"""
 
 
 class ChangeBatch:
@@ -334,30 +342,44 @@ class Watches:
     def _bring_up(self, watcher: Watcher) -> None:
         if watcher.sent > self._catalog.revision:
             return
-        if watcher.service == ALL:
-            changes = self._catalog.history.since_all(watcher.sent)
-        else:
-            changes = self._catalog.since(watcher.service, watcher.sent)
-        if changes is None:
+        until = self._end_of_step(watcher)
+        service = watcher.service
+        changes = None if until is None else self._catalog.since(service, watcher.sent, until)
+        if until is None or changes is None:
             self._send_snapshot(watcher)
             return
         latest = _coalesced(changes)
-        if len(latest) > 64 and len(latest) > self._size(watcher.service):
+        if len(latest) > 64 and len(latest) > self._size(service):
             self._send_snapshot(watcher)
             return
-        watcher.sent = self._catalog.revision
+        watcher.sent = until
         if latest:
             batch = ChangeBatch(watcher.sent, latest)
             watcher.reader.send_changes(batch if watcher.sees_by else batch.anonymous())
         else:
             watcher.reader.send_bookmark(watcher.sent)
+        if watcher.sent < self._catalog.revision:
+            watcher.is_lagging = True
+            self._run(self._resume_all([watcher]))
+
+    def _end_of_step(self, watcher: Watcher) -> int | None:
+        """Return the last revision to send in one step, or None if a snapshot is cheaper."""
+        blocks = self._catalog.history.blocks_after(watcher.sent, watcher.service)
+        sizes = list(accumulate(block.size for block in blocks))
+        if not sizes or sizes[-1] <= _REPLAYED_BYTES:
+            return self._catalog.revision
+        is_internal = not self._is_active(watcher)  # An internal watcher must never lag.
+        if is_internal or sum(block.count for block in blocks) > self._size(watcher.service):
+            return None
+        return blocks[bisect(sizes, _REPLAYED_BYTES)].revision
 
     def _send_snapshot(self, watcher: Watcher) -> None:
         watcher.sent = self._catalog.revision
         by_name = self._catalog.services.by_name
-        names = sorted(watcher.only or by_name) if watcher.service == ALL else [watcher.service]
-        rows = {name: list(by_name[name].rows.values()) for name in names if name in by_name}
-        watcher.reader.send_snapshot(watcher.sent, Records(rows))
+        if only := watcher.only if watcher.service == ALL else [watcher.service]:
+            by_name = {name: by_name[name] for name in only if name in by_name}
+        records = Records(list(by_name), [each.rows for each in by_name.values()])
+        watcher.reader.send_snapshot(watcher.sent, records)
 
     def _size(self, service: str) -> int:
         if service == ALL:

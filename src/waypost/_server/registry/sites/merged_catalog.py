@@ -59,9 +59,9 @@ class MergedCatalog:
         found = self._lookups.find(name)
         return found.version if found.instances else None
 
-    def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:  # noqa: ARG002
-        """Return None, because there is no common change history across sites."""
-        return None
+    def may_have_changed(self, name: ServiceName, revision: Revision) -> bool:  # noqa: ARG002
+        """Return True, because there is no common change history across sites."""
+        return True
 
     def declared(self, record: Record) -> tuple[Health, str]:
         return (record.health, record.why) if record.site else self._here().declared(record)

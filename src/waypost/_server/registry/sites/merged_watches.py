@@ -57,6 +57,7 @@ class MergedWatches:
         merging = _MergingReader(reader, names, self._lookups, options.shows, self._revision)
         merging.holds_other_sites = options.holds_other_sites
         merging.watcher = begin_here(merging)
+        merging.has_begun = True
         for name in names:
             self._by_name.setdefault(name, set()).add(merging)
         if merging.is_resuming:
@@ -121,6 +122,8 @@ class _MergingReader:
         self._lookups = lookups
         self._shows = shows
         self.watcher: Watcher
+        self.has_begun = False
+        """True once ``watcher`` is set. The first changes or snapshot may arrive before that."""
         self.send_bookmark = reader.send_bookmark
         self.is_resuming = True
         """True until the first snapshot is sent.
@@ -142,15 +145,18 @@ class _MergingReader:
             self._reader.send_bookmark(revision)
             return
         self.is_resuming, self._sent = False, self._versions()
-        shown = filter(self._shows, sorted(self.names))
+        shown = filter(self._shows, self.names)
         found = {name: self._lookups.find(name).instances for name in shown}
-        rows = {name: list(each.rows.values()) for name, each in found.items() if each}
-        self._reader.send_snapshot(revision, Records(rows))
+        rows = {name: each.rows for name, each in found.items() if each}
+        self._reader.send_snapshot(revision, Records(list(rows), list(rows.values())))
 
     def send_changes(self, batch: ChangeBatch) -> None:
         if self._versions() != self._sent:
             # The batch may have been delayed, but the snapshot has the current instances.
-            self.send_snapshot(revision := self._revision())
+            revision = self._revision()
+            if revision > batch.revision and not self.has_begun:
+                return  # The rest of the missed changes follows, and causes the snapshot.
+            self.send_snapshot(revision)
             if revision > batch.revision:
                 self.watcher.sent = revision
         # Pass the changes on, unless the watch is for a single service that has failed over to a

@@ -140,9 +140,9 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.service_revision(name)
 
-    def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:
+    def may_have_changed(self, name: ServiceName, revision: Revision) -> bool:
         self.require(name)
-        return self._whole.since(name, revision)
+        return self._whole.may_have_changed(name, revision)
 
     def declared(self, record: Record) -> tuple[Health, str]:
         self.require(record.instance.service)
