@@ -8,7 +8,7 @@ from tests.server.api.xds.world import KINDS, Client, World
 from waypost._server.api.xds.delta import DeltaStream
 from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS
 from waypost._server.api.xds.sotw import SotwStream
-from waypost._server.api.xds.stream import NAMES_MAX, RESPONSE_BYTES_MAX
+from waypost._server.api.xds.stream import NAMES_AT_ONCE, NAMES_MAX, RESPONSE_BYTES_MAX
 from waypost.errors import Overloaded
 
 BOTH = pytest.mark.parametrize("protocol", [SotwStream, DeltaStream])
@@ -274,11 +274,17 @@ steps = st.lists(
 
 
 @BOTH
+@pytest.mark.parametrize("at_once", [1, NAMES_AT_ONCE])
 @given(wildcard=st.booleans(), steps=steps)
 def test_client_converges_under_any_interleaving(
-    protocol: Protocol, wildcard: bool, steps: list[tuple[str, ...]]
+    protocol: Protocol, at_once: int, wildcard: bool, steps: list[tuple[str, ...]]
 ) -> None:
-    client = client_of(protocol, "a")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("waypost._server.api.xds.stream.NAMES_AT_ONCE", at_once)
+        check_convergence(client_of(protocol, "a"), wildcard, steps)
+
+
+def check_convergence(client: Client, wildcard: bool, steps: list[tuple[str, ...]]) -> None:
     if wildcard:
         client.request(CDS, wildcard=True)
     for step in steps:
@@ -309,3 +315,16 @@ def test_client_converges_under_any_interleaving(
             names.update(dict.fromkeys(client.world.names()))
         there = {n: r.version for n in names if (r := client.world.find(kind, n)) is not None}
         assert client.have[kind] == there, kind
+
+
+@BOTH
+def test_large_wildcard_is_built_in_steps(protocol: Protocol) -> None:
+    client = client_of(protocol, *(f"s{n}" for n in range(4 * NAMES_AT_ONCE)))
+    client.request(CDS, wildcard=True)
+    client.stream.receive(client.requests.popleft())  # type: ignore[arg-type]
+
+    assert len(client.stream.due()) == NAMES_AT_ONCE
+    responses = client.settle()
+
+    assert list(client.have[CDS]) == client.world.names()
+    assert len(responses) == (1 if protocol is SotwStream else 4)

@@ -37,7 +37,7 @@ RECORDS = [
 def read(kind: str, name: str = "orders", service: str = "orders") -> Any:
     resource = encode_resource(kind, name, service, RECORDS)
     response = discovery_pb2.DiscoveryResponse.FromString(
-        encode_sotw(Response(kind, "1", [resource]), "v")
+        b"".join(encode_sotw(Response(kind, "1", [resource]), "v"))
     )
     (packed,) = response.resources
     message = CLASSES[kind]()
@@ -98,7 +98,9 @@ def test_endpoints_have_addresses_health_and_weights() -> None:
 def test_no_zone_is_a_locality_without_names_and_not_none() -> None:
     resource = encode_resource(EDS, "orders", "orders", [record("a")])
     assignment = endpoint_pb2.ClusterLoadAssignment.FromString(
-        discovery_pb2.DiscoveryResponse.FromString(encode_sotw(Response(EDS, "1", [resource]), "v"))
+        discovery_pb2.DiscoveryResponse.FromString(
+            b"".join(encode_sotw(Response(EDS, "1", [resource]), "v"))
+        )
         .resources[0]
         .value
     )
@@ -123,13 +125,13 @@ def test_responses_are_read_as_they_were_meant() -> None:
     some.append(encode_resource(EDS, "orders", "orders", many))
 
     whole = discovery_pb2.DiscoveryResponse.FromString(
-        encode_sotw(Response(RDS, "7", some), "c.12")
+        b"".join(encode_sotw(Response(RDS, "7", some), "c.12"))
     )
     assert (whole.version_info, whole.nonce, whole.type_url) == ("c.12", "7", RDS)
     assert [each.SerializeToString() for each in whole.resources] == [each.body for each in some]
 
     delta = discovery_pb2.DeltaDiscoveryResponse.FromString(
-        encode_delta(Response(RDS, "7", some, ["x", "y"]), "c.12")
+        b"".join(encode_delta(Response(RDS, "7", some, ["x", "y"]), "c.12"))
     )
     assert (delta.system_version_info, delta.nonce, delta.type_url) == ("c.12", "7", RDS)
     assert [

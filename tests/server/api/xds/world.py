@@ -26,7 +26,7 @@ class World:
         return Resource(name, version, b"x" * self.size)
 
     def lists(self, name: str) -> bool:
-        return name in self.names()
+        return name == name_of(service_of(name)) and service_of(name) in self.services
 
     def names(self) -> list[str]:
         return [name_of(service) for service in self.services]
@@ -113,8 +113,9 @@ class Client:
 
     def push(self) -> None:
         """The server sends what is due."""
-        while (response := self.stream.take()) is not None:
-            self.responses.append(response)
+        while (response := self.stream.take()) is not None or self.stream.due():
+            if response is not None:
+                self.responses.append(response)
 
     def settle(self) -> list[tuple[Kind, list[str], list[str]]]:
         """Until nobody has anything to say; returns what was said meanwhile."""

@@ -77,7 +77,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
 
     def _unsubscribe(self, subscription: _DeltaSubscription, names: tuple[str, ...]) -> None:
         if WILDCARD in names:
-            subscription.wildcard = False
+            subscription.end_wildcard()
         subscription.drop(names)
         for name in names:
             # The client cannot tell whether its wildcard subscription still includes this resource.
@@ -85,44 +85,37 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             if subscription.covers(name) and name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
                 subscription.dirty[name] = None
-        for name in [name for name in subscription.sent if not subscription.covers(name)]:
-            del subscription.sent[name]
 
     def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
+        # Checking thousands of names against the wildcard is slow, so ``_compose`` does that.
+        lists_all = subscription.lists_all
         for name, version in versions.items():
-            if subscription.covers(name):
+            if lists_all or name in subscription.names:
                 subscription.sent[name] = (
                     version if 0 < len(version) <= _VERSION_CHARS_MAX else _UNKNOWN
                 )
                 subscription.dirty[name] = None
 
-    def _compose(self, kind: Kind, subscription: _DeltaSubscription) -> Response | None:
-        changed: dict[str, Resource] = {}
-        gone: list[str] = []
-        left: dict[str, None] = {}
-        size = 0
-        for name in subscription.dirty:
+    def _compose(self, subscription: _DeltaSubscription) -> Response | None:
+        changed, gone, size = list[Resource](), list[str](), 0
+        for name in subscription.due():
             if size > RESPONSE_BYTES_MAX:
-                left[name] = None
-                continue
-            resource = subscription.find(self._source, name)
-            before = subscription.sent.get(name)
-            if resource is None:
-                if before != _GONE and (before is not None or name in subscription.names):
-                    gone.append(name)
-            elif before != resource.version:
-                changed[name] = resource
-                size += len(resource.body)
-        subscription.dirty = left
-        subscription.sent.update((name, resource.version) for name, resource in changed.items())
-        for name in gone:
-            if name in subscription.names:
+                break
+            resource = subscription.refresh(self._source, name)
+            before = subscription.sent.pop(name, None)
+            if resource is not None:
+                subscription.sent[name] = resource.version
+                if before != resource.version:
+                    changed.append(resource)
+                    size += len(resource.body)
+            elif name in subscription.names:
                 subscription.sent[name] = _GONE
-            else:
-                del subscription.sent[name]
-        if not (changed or gone or subscription.owes):
+                if before != _GONE:
+                    gone.append(name)
+            elif before not in (None, _GONE) and subscription.covers(name):
+                gone.append(name)
+        if not (changed or gone or (subscription.owes and not subscription.dirty)):
             return None
         subscription.owes = False
         self._nonce += 1
-        subscription.outstanding = Response(kind, str(self._nonce), list(changed.values()), gone)
-        return subscription.outstanding
+        return Response(subscription.kind, str(self._nonce), changed, gone)

@@ -57,27 +57,22 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
     return request, _client(message)
 
 
-def encode_sotw(response: Response, version: str) -> bytes:
-    return b"".join(
-        (
-            protobuf.message(1, version.encode()),
-            *_resources(response.resources),
-            protobuf.message(4, response.kind.encode()),
-            protobuf.message(5, response.nonce.encode()),
-        )
-    )
+def encode_sotw(response: Response, version: str) -> Iterator[bytes]:
+    """Yield the parts of a discovery response."""
+    yield protobuf.message(1, version.encode())
+    yield from _resources(response.resources)
+    yield protobuf.message(4, response.kind.encode())
+    yield protobuf.message(5, response.nonce.encode())
 
 
-def encode_delta(response: Response, version: str) -> bytes:
-    return b"".join(
-        (
-            protobuf.message(1, version.encode()),
-            *_versioned(response.resources),
-            protobuf.message(4, response.kind.encode()),
-            protobuf.message(5, response.nonce.encode()),
-            *(protobuf.message(6, name.encode()) for name in response.removed),
-        )
-    )
+def encode_delta(response: Response, version: str) -> Iterator[bytes]:
+    """Yield the parts of a delta discovery response."""
+    yield protobuf.message(1, version.encode())
+    yield from _versioned(response.resources)
+    yield protobuf.message(4, response.kind.encode())
+    yield protobuf.message(5, response.nonce.encode())
+    for name in response.removed:
+        yield protobuf.message(6, name.encode())
 
 
 def _parsed(kind: Any, data: bytes) -> Any:

@@ -290,9 +290,9 @@ class ResourceCache:
         # a separate service.
         return is_known and service in catalog.granted_as(service)
 
-    def names(self) -> list[str]:
+    def names(self) -> Iterable[str]:
         """Return the resource names of all services, for wildcard subscriptions."""
-        return [name_of(service) for service in self._catalog().service_names()]
+        return map(name_of, self._catalog().service_names())
 
     def forget(self, services: Iterable[ServiceName]) -> None:
         for service in services:
@@ -347,6 +347,6 @@ class FilteredResources:
         """Return True if a wildcard subscription includes this name."""
         return self._catalog().shows(service_of(name)) and self._whole.lists(name)
 
-    def names(self) -> list[str]:
+    def names(self) -> Iterable[str]:
         """Return the resource names of all visible services."""
-        return [name_of(service) for service in self._catalog().service_names()]
+        return map(name_of, self._catalog().service_names())

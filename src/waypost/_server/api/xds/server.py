@@ -35,7 +35,7 @@ from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import WATCHED, share_of
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES
-from waypost._server.registry.chunking import cooperatively, pause
+from waypost._server.registry.chunking import cooperatively, joined, pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority
@@ -316,7 +316,8 @@ class _StreamHandler:
                 self._server.streams.responses += 1
                 size = sum(len(resource.body) for resource in response.resources)
                 async with _room_for(size, self._client_info):
-                    await self._context.write(encode(response, self._server.version))
+                    chunks = cooperatively(joined(encode(response, self._server.version)))
+                    await self._context.write(b"".join([chunk async for chunk in chunks]))
             await self._due.wait()
 
     async def _take(self) -> Response | None:
@@ -331,7 +332,7 @@ class _StreamHandler:
             if kind == EDS and cache.is_outdated(name)
         ]
         response = self.stream.take()
-        if self.stream.touch(outdated):
+        if self.stream.touch(outdated) or self.stream.due():
             self._due.set()
         return response
 

@@ -67,10 +67,8 @@ class SotwStream(XdsStream[_SotwSubscription]):
             return None
         refusal = subscription.settle(request.nonce, request.error)
         subscription.has_responded = subscription.has_responded or bool(request.nonce)
-        wanted_before = (subscription.wildcard, set(subscription.names))
-        self._set_names(subscription, request.names)
-        wants_no_more = wanted_before == (subscription.wildcard, set(subscription.names))
-        if not request.nonce and (subscription.has_responded or wants_no_more):
+        has_changed = self._set_names(subscription, request.names)
+        if not request.nonce and (subscription.has_responded or not has_changed):
             self._begin_again(subscription)
         return refusal
 
@@ -81,58 +79,54 @@ class SotwStream(XdsStream[_SotwSubscription]):
         subscription.touch_all(self._source)
         subscription.owes = True
 
-    def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> None:
+    def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> bool:
+        """Replace the subscribed names, and return True if that changed the subscription."""
         subscription.has_named = subscription.has_named or bool(names)
         is_wild = WILDCARD in names or (
             subscription.kind in FULL_STATE_KINDS and not subscription.has_named
         )
-        if is_wild and not subscription.wildcard:
+        was_wild = subscription.wildcard
+        # Every ACK repeats the subscription, and this comparison is much faster than the rest.
+        if is_wild == was_wild and names == tuple(subscription.names):
+            return False
+        if is_wild and not was_wild:
             subscription.begin_wildcard(self._source)
-        subscription.wildcard = is_wild
-        wanted = dict.fromkeys(name for name in names if name != WILDCARD)
+        wanted = dict.fromkeys(names)
+        wanted.pop(WILDCARD, None)
         dropped = [name for name in subscription.names if name not in wanted]
+        added = [name for name in wanted if name not in subscription.names]
         subscription.drop(dropped)
         # Recheck the dropped names, because the wildcard subscription may still include them.
-        if subscription.wildcard:
+        if is_wild:
             subscription.dirty.update(dict.fromkeys(dropped))
-        subscription.add([name for name in wanted if name not in subscription.names])
-        for name in [name for name in subscription.sent if not subscription.covers(name)]:
-            # No removal has to be sent, because the client discards a resource when it
-            # unsubscribes.
-            del subscription.sent[name]
+        subscription.add(added)
+        if not is_wild:
+            subscription.end_wildcard()
+        return bool(dropped or added) or is_wild != was_wild
 
-    def _compose(self, kind: Kind, subscription: _SotwSubscription) -> Response | None:
-        changed: dict[str, Resource] = {}
-        gone: list[str] = []
-        left: dict[str, None] = {}
+    def _compose(self, subscription: _SotwSubscription) -> Response | None:
+        is_whole, sent = subscription.kind in FULL_STATE_KINDS, subscription.sent
+        changed: list[Resource] = []
         size = 0
-        for name in subscription.dirty:
-            if size > RESPONSE_BYTES_MAX and kind not in FULL_STATE_KINDS:
-                left[name] = None
-                continue
-            resource = subscription.find(self._source, name)
-            before = subscription.sent.get(name)
+        for name in subscription.due():
+            if size > RESPONSE_BYTES_MAX and not is_whole:
+                break
+            resource = subscription.refresh(self._source, name)
+            before = sent.get(name)
             if resource is None:
-                if before is not None and kind in FULL_STATE_KINDS:
-                    gone.append(name)
+                if before is not None and is_whole:
+                    del sent[name]
+                    subscription.owes = True
             elif before is None or before.version != resource.version:
-                changed[name] = resource
+                changed.append(resource)
                 size += len(resource.body)
-        for name, resource in changed.items():
-            # Only a full-state response repeats unchanged resources, so only it needs their bodies.
-            is_repeated = kind in FULL_STATE_KINDS
-            subscription.sent[name] = (
-                resource if is_repeated else Resource(name, resource.version, b"")
-            )
-        for name in gone:
-            del subscription.sent[name]
-        subscription.dirty = left
-        if not (changed or gone or subscription.owes):
+                # Only a full-state response repeats unchanged resources, so only it needs bodies.
+                sent[name] = resource if is_whole else Resource(name, resource.version, b"")
+                subscription.owes = True
+        # A full-state response must wait for all steps, because it deletes the omitted resources.
+        if not subscription.owes or (subscription.dirty and (is_whole or not changed)):
             return None
         subscription.owes = False
-        is_whole = kind in FULL_STATE_KINDS
         self._nonce += 1
-        subscription.outstanding = Response(
-            kind, str(self._nonce), list((subscription.sent if is_whole else changed).values())
-        )
-        return subscription.outstanding
+        resources = list(sent.values()) if is_whole else changed
+        return Response(subscription.kind, str(self._nonce), resources)

@@ -5,7 +5,8 @@ interpret requests and build responses.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -32,11 +33,13 @@ RESPONSE_BYTES_MAX: Final = 65_536
 
 The value is far below gRPC's default message size limit of 4 MB.
 """
+NAMES_AT_ONCE: Final = 256
+"""The number of resources to look up in one step. Encoding this many takes up to 20 ms."""
 
 
-def size_of(name: str) -> int:
-    """Return the approximate memory of a subscribed name, which its resource also contains."""
-    return _NAME_BYTES + 2 * len(name.encode())
+def size_of(names: Collection[str]) -> int:
+    """Return the approximate memory of subscribed names, which their resources also contain."""
+    return _NAME_BYTES * len(names) + 2 * len("".join(names).encode())
 
 
 def validate_name(name: str) -> None:
@@ -60,7 +63,7 @@ class Source(Protocol):
         """Return True if a wildcard subscription includes this name."""
         ...
 
-    def names(self) -> list[str]:
+    def names(self) -> Iterable[str]:
         """Return all names that a wildcard subscription includes."""
         ...
 
@@ -92,6 +95,7 @@ class Subscription(Generic[_Sent]):
 
     __slots__ = (
         "_by_service",
+        "_unlisted",
         "dirty",
         "kind",
         "names",
@@ -104,7 +108,8 @@ class Subscription(Generic[_Sent]):
 
     def __init__(self, kind: Kind) -> None:
         self.kind = kind
-        self.names: dict[str, ServiceName] = {}
+        self.names: dict[str, ServiceName | None] = {}
+        """The service of each name, or None while the name is dirty for the first time."""
         self.size = 0
         """The approximate number of bytes that the names use."""
         self.wildcard = False
@@ -115,18 +120,18 @@ class Subscription(Generic[_Sent]):
         self.owes = False
         """True if the client expects a response, even if the response is empty."""
         self.outstanding: Response | None = None
-        self._by_service: dict[ServiceName, list[str]] = {}
+        self._by_service: dict[ServiceName, dict[str, None]] = {}
+        self._unlisted: Iterator[str] = iter(())
+        """The names of a wildcard subscription that become dirty when ``dirty`` is empty."""
 
     def add(self, names: Iterable[str]) -> None:
         """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
-        for name in names:
-            if name not in self.names:
-                validate_name(name)
-                self.size += size_of(name)
-                service = service_of(name)
-                self.names[name] = service
-                self._by_service.setdefault(service, []).append(name)
-            self.dirty[name] = None
+        wanted = dict.fromkeys(names)
+        new = [name for name in wanted if name not in self.names]
+        validate_name(max(new, key=len, default=""))
+        self.size += size_of(new)
+        self.names.update(dict.fromkeys(new))
+        self.dirty.update(wanted)
         if len(self.names) > NAMES_MAX:
             raise Overloaded(
                 f"The stream subscribes to {len(self.names)} resources, but the limit is "
@@ -134,30 +139,54 @@ class Subscription(Generic[_Sent]):
             )
 
     def drop(self, names: Iterable[str]) -> None:
-        """Unsubscribe from the given names."""
-        for name in names:
-            service = self.names.pop(name, None)
+        """Unsubscribe from the given names.
+
+        No removal has to be sent, because the client discards a resource when it unsubscribes.
+        """
+        dropped = self.names.keys() & names
+        self.size -= size_of(dropped)
+        for name in dropped:
+            service = self.names.pop(name)
             if service is not None:
-                self.size -= size_of(name)
                 left = self._by_service[service]
-                left.remove(name)
+                del left[name]
                 if not left:
                     del self._by_service[service]
+            if not self.covers(name):
+                self.sent.pop(name, None)
 
     def begin_wildcard(self, source: Source) -> None:
         """Start a wildcard subscription."""
         self.wildcard = True
         self.owes = True
-        # Send only clusters to a wildcard subscription. The listeners are intended for gRPC
-        # clients, which always request a listener by name.
-        if self.kind == CDS:
-            self.dirty.update(dict.fromkeys(source.names()))
+        self._list_all(source)
+
+    def end_wildcard(self) -> None:
+        """End the wildcard subscription, if there is one."""
+        if self.wildcard:
+            self.wildcard, self._unlisted = False, iter(())
+            self.sent = {name: sent for name, sent in self.sent.items() if name in self.names}
+
+    @property
+    def lists_all(self) -> bool:
+        """True if the client receives every service without naming it.
+
+        Only clusters are sent to a wildcard subscription. The listeners are intended for gRPC
+        clients, which always request a listener by name.
+        """
+        return self.wildcard and self.kind == CDS
+
+    def _list_all(self, source: Source) -> None:
+        if self.lists_all:
+            self._unlisted = iter(source.names())
+            self._list_more()
+
+    def _list_more(self) -> None:
+        self.dirty.update(dict.fromkeys(islice(self._unlisted, NAMES_AT_ONCE)))
 
     def covers(self, name: str) -> bool:
         """Return True if the client subscribes to the name, directly or by wildcard."""
-        return name in self.names or (
-            self.wildcard and self.kind == CDS and name == name_of(service_of(name))
-        )
+        return name in self.names or (self.lists_all and name == name_of(service_of(name)))
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark the resources of the changed services as dirty.
@@ -168,18 +197,27 @@ class Subscription(Generic[_Sent]):
         for service in services:
             for name in self._by_service.get(service, ()):
                 self.dirty[name] = None
-            if self.wildcard and self.kind == CDS:
+            if self.lists_all:
                 self.dirty[name_of(service)] = None
         return len(self.dirty) > before
 
     def touch_all(self, source: Source) -> None:
         self.dirty.update(dict.fromkeys(self.names))
         self.dirty.update(dict.fromkeys(self.sent))
-        if self.wildcard and self.kind == CDS:
-            self.dirty.update(dict.fromkeys(source.names()))
+        self._list_all(source)
 
-    def find(self, source: Source, name: str) -> Resource | None:
-        """Return the named resource, or None if the client is not subscribed to it."""
+    def due(self) -> list[str]:
+        """Return the dirty names for the next step."""
+        return list(islice(self.dirty, NAMES_AT_ONCE)) if self.outstanding is None else []
+
+    def refresh(self, source: Source, name: str) -> Resource | None:
+        """Mark a dirty name as clean, and return its resource if the client is subscribed to it."""
+        del self.dirty[name]
+        if not self.dirty:
+            self._list_more()
+        if name in self.names and self.names[name] is None:
+            service = self.names[name] = service_of(name)
+            self._by_service.setdefault(service, {})[name] = None
         if name in self.names or (self.covers(name) and source.lists(name)):
             return source.find(self.kind, name)
         return None
@@ -220,20 +258,21 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     def due(self) -> list[tuple[Kind, str]]:
         """Return the resources that ``take`` may have to encode."""
-        ready = [each for each in self._subscriptions.values() if each.outstanding is None]
-        return [(each.kind, name) for each in ready for name in each.dirty]
+        return [(each.kind, name) for each in self._subscriptions.values() for name in each.due()]
 
     def take(self) -> Response | None:
-        """Return the next response to send, or None if there is nothing to send."""
+        """Take one step, and return the next response if it is complete.
+
+        If the result is None and ``due`` is not empty, call this method again.
+        """
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
-            if subscription is None or subscription.outstanding is not None:
-                continue
-            is_due = subscription.dirty or subscription.owes
-            if is_due and (response := self._compose(kind, subscription)) is not None:
-                return response
+            if subscription is not None and subscription.outstanding is None:
+                subscription.outstanding = self._compose(subscription)
+                if subscription.outstanding is not None or subscription.dirty:
+                    return subscription.outstanding
         return None
 
     @abstractmethod
-    def _compose(self, kind: Kind, subscription: _SubscriptionT) -> Response | None:
-        """Build the next response for one resource type, or return None if nothing changed."""
+    def _compose(self, subscription: _SubscriptionT) -> Response | None:
+        """Process the names that are due, and return a response if one is complete."""
