@@ -9,7 +9,7 @@ import pytest
 
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.pki.cluster_secret import generate_cluster_secret
+from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost.errors import Invalid
 
@@ -128,3 +128,18 @@ async def test_a_secret_that_was_not_copied_whole_is_told_from_a_wrong_one(tmp_p
     for cut in (text[:-1], text[:-8], text[:20] + "a" + text[20:], text[:-1] + "_"):
         with pytest.raises(Invalid, match="incomplete"):
             await keys_of(tmp_path, "a", cut)
+
+
+async def test_switch_discards_a_secret_that_is_being_staged(tmp_path: Path) -> None:
+    keys = await keys_of(tmp_path, "a", generate_cluster_secret())
+    new, late = (ClusterSecret(generate_cluster_secret()) for _ in range(2))
+    await keys.stage(new)
+    staging = asyncio.create_task(keys.stage(late))
+    await asyncio.sleep(0)
+
+    keys.use_staged(new.fingerprint)
+    await staging
+    await keys.close()
+
+    for each in (keys, NodeKeys(str(tmp_path / "a"), "a")):
+        assert [secret.fingerprint for secret in each.trusted] == [new.fingerprint]

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import os
 import secrets
 import shutil
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -264,7 +266,7 @@ async def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_pa
         await world.register("c", "before")
         new, a = ClusterSecret(generate_cluster_secret()), world.up["a"].node
         for each in world.up.values():
-            each.node.keys.stage(new)
+            await each.node.keys.stage(new)
         keys = tuple(each.node.keys.key_hash for each in world.up.values())
         await world.up.pop("c").stop()
         await world.up["a"].registry.write([RotateSecret(new.fingerprint, a.fingerprint, keys, 1)])
@@ -410,3 +412,31 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
         assert await restored(secret=text, revoke_all=True) == []
         with pytest.raises(Unauthenticated):
             await read_status(connection_string)
+
+
+async def test_keys_are_never_synced_on_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads, fsync = set[threading.Thread](), os.fsync
+
+    def record(file: int) -> None:
+        threads.add(threading.current_thread())
+        fsync(file)
+
+    async with scenario(tmp_path) as world:
+        await world.start(
+            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **PATIENT
+        )
+        await all_connected(world)
+        monkeypatch.setattr(os, "fsync", record)
+
+        await request_access(world.line["a"], wire.AccessRequest("secure"))
+        await all_connected(world)
+        await administer(world.up["a"], "rotate-secret")
+        new = world.up["a"].node.fingerprint
+
+        assert NodeKeys(str(tmp_path / "a"), "a").fingerprint == new
+        await until(lambda: all(each.node.fingerprint == new for each in world.up.values()))
+    assert {NodeKeys(str(tmp_path / name), name).fingerprint for name in "bc"} == {new}
+    assert threads
+    assert threading.current_thread() not in threads

@@ -59,7 +59,7 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     # The other nodes of this existing cluster may not have the secret yet. Store the secret now,
     # but don't use it until an operator runs 'waypost secure'.
     elif given is not None:
-        keys.stage(given)
+        await keys.stage(given)
         keys.given = given
     elif config.invite is not None:
         await _spend(config.invite, config.name, keys)

@@ -71,7 +71,7 @@ class ClusterSecurity:
         """
         if self._node.catalog.trust.is_reopened != self._keys.is_optional:
             await self._node.barrier()
-            self._keys.set_optional(self._node.catalog.trust.is_reopened)
+            await self._keys.set_optional(self._node.catalog.trust.is_reopened)
             self._apply_security_state()
 
     # The secret
@@ -154,6 +154,7 @@ class ClusterSecurity:
             await self._commit(principal, [command])
         finally:
             operator.changes_of_secret -= 1
+        await self._keys.flush()  # The operator may read the new secret from its file.
 
     def _other_members(self) -> dict[int, str]:
         members, me = self._engine.member_status.epoch.members, self._peers.me
@@ -169,7 +170,7 @@ class ClusterSecurity:
         return {hello.nid: hello.name for hello in self._peers.present if hello.nid not in members}
 
     async def _stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
-        self._keys.stage(secret)
+        await self._keys.stage(secret)
         for nid, name in nodes.items():
             await self._stage_at(nid, name, secret.fingerprint, secret.text)
 
@@ -200,7 +201,7 @@ class ClusterSecurity:
                 src
             ):
                 raise Rejected("Only a member that has the current secret may propose a new one.")
-            self._keys.stage(ClusterSecret(text))
+            await self._keys.stage(ClusterSecret(text))
         return b"yes" * any(each.fingerprint == fingerprint for each in self._keys.trusted)
 
     # Clients

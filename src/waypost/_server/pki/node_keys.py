@@ -7,15 +7,16 @@ The node's private key never leaves that directory. A cluster secret passes thro
     previous    The secret was rotated, but clients with its fingerprint are still served.
     retired     Only the fingerprint remains, to detect an outdated ``--secret-file``.
 
-Files are written atomically and are readable only by their owner.
+Files are written atomically and are readable only by their owner. While the node runs, one thread
+writes them in order, so that a slow disk does not block the event loop.
 """
 
 import asyncio
-import contextlib
 import logging
 import secrets
 import ssl
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -62,10 +63,13 @@ class NodeKeys:
         """Load the keys from ``data_dir``. If ``data_dir`` is empty, keys exist only in memory."""
         self._folder = Path(data_dir) / KEYS if data_dir else None
         self._name = name
+        self._disk: ThreadPoolExecutor | None = None
+        """The writer thread. Most nodes never need it, so it starts with the first write."""
         self._own: ec.EllipticCurvePrivateKey | None = None
         self.present = next(iter(self._read(_PRESENT)), None)
         self.previous = next(iter(self._read(_PREVIOUS)), None)
         self.staged = {each.fingerprint: each for each in self._read(f"{_STAGED}{'?' * 32}")}
+        self._retired = {path.name.removeprefix(_RETIRED) for path in self._paths(f"{_RETIRED}*")}
         self.given: ClusterSecret | None = None
         """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
         self.is_optional = self._folder is not None and (self._folder / _OPTIONAL).exists()
@@ -114,7 +118,7 @@ class NodeKeys:
 
     def was_used(self, fingerprint: str) -> bool:
         """Return True if the fingerprint belongs to a secret that has been rotated out."""
-        return self._folder is not None and (self._folder / (_RETIRED + fingerprint)).exists()
+        return fingerprint in self._retired
 
     def is_outdated(self, transport: asyncio.BaseTransport) -> bool:
         """Return True if the client connected using the previous cluster secret's fingerprint."""
@@ -123,54 +127,99 @@ class NodeKeys:
             return False
         return getattr(tls.context, "fingerprint", "") == self.previous.fingerprint
 
-    def stage(self, secret: ClusterSecret) -> None:
+    async def stage(self, secret: ClusterSecret) -> None:
         """Store a secret that the cluster may switch to later."""
-        if secret.fingerprint not in (self.fingerprint, *self.staged):
+
+        def store() -> None:
+            _ = self.own_key  # The first use creates a file.
             self._write(_STAGED + secret.fingerprint, secret.text)
-            self.staged[secret.fingerprint] = secret
-            self._changed()
+
+        before = self.fingerprint
+        if secret.fingerprint not in (before, *self.staged):
+            await asyncio.wrap_future(self._in_thread(store))
+            # A switch to another secret discards all staged secrets, including this one.
+            if self.fingerprint == before:
+                self.staged[secret.fingerprint] = secret
+                self._changed()
 
     def use(self, secret: ClusterSecret, previous: ClusterSecret | None = None) -> None:
-        """Make ``secret`` the current cluster secret. Repeating this call after a crash is safe."""
-        self.previous = previous or self.present
-        try:
-            if self.previous is not None:
-                self._write(_RETIRED + self.previous.fingerprint, "")
-                self._write(_PREVIOUS, self.previous.text)
-            self._write(_PRESENT, secret.text)
-            for fingerprint in self.staged:
-                self._remove(_STAGED + fingerprint)
-        except OSError as error:
-            if secret.fingerprint not in self.staged:
-                raise
-            # A full disk must not stop the node. The next start switches to the staged file again.
-            log.warning("Cannot store the switch to the new cluster secret yet: %s", error)
-        self.present, self.staged = secret, {}
-        self._changed()
+        """Make ``secret`` the current cluster secret of a node that is starting.
+
+        Repeating this call after a crash is safe.
+        """
+        self._store_switch(secret, previous or self.present)
+        self._switch(secret, previous or self.present)
 
     def use_staged(self, fingerprint: str) -> None:
-        """Switch to the staged secret with this fingerprint, if there is one."""
+        """Switch to the staged secret with this fingerprint, if there is one.
+
+        The switch is stored later. If that fails, the next start switches to the staged file again.
+        """
         if fingerprint != self.fingerprint and fingerprint in self.staged:
-            self.use(self.staged[fingerprint])
+            secret, previous = self.staged[fingerprint], self.present
+
+            def store() -> None:
+                try:
+                    self._store_switch(secret, previous)
+                except OSError as error:
+                    log.warning("Cannot store the switch to the new cluster secret yet: %s", error)
+
+            self._in_thread(store)
+            self._switch(secret, previous)
 
     def retire_previous(self) -> None:
         """Stop accepting clients that still use the fingerprint of the previous cluster secret."""
         if self.previous is not None:
-            with contextlib.suppress(OSError):  # The next start deletes the file again.
-                self._remove(_PREVIOUS)
+            # If this fails, the next start deletes the file again.
+            self._in_thread(lambda: self._remove(_PREVIOUS))
             self.previous = None
             self._changed()
 
-    def set_optional(self, is_optional: bool) -> None:
-        if is_optional:
-            self._write(_OPTIONAL, "")
-        else:
-            self._remove(_OPTIONAL)
+    async def set_optional(self, is_optional: bool) -> None:
+        def store() -> None:
+            if is_optional:
+                self._write(_OPTIONAL, "")
+            else:
+                self._remove(_OPTIONAL)
+
+        await asyncio.wrap_future(self._in_thread(store))
         self.is_optional = is_optional
 
+    async def flush(self) -> None:
+        """Wait until all earlier changes have been written, or have failed."""
+        if self._disk is not None:
+            await asyncio.wrap_future(self._in_thread(lambda: None))
+
+    async def close(self) -> None:
+        """Write the pending changes and stop the writer thread."""
+        disk, self._disk = self._disk, None
+        if disk is not None:
+            await asyncio.to_thread(disk.shutdown)
+
+    def _switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
+        if previous is not None:
+            self._retired.add(previous.fingerprint)
+        self.present, self.previous, self.staged = secret, previous, {}
+        self._changed()
+
+    def _store_switch(self, secret: ClusterSecret, previous: ClusterSecret | None) -> None:
+        if previous is not None:
+            self._write(_RETIRED + previous.fingerprint, "")
+            self._write(_PREVIOUS, previous.text)
+        self._write(_PRESENT, secret.text)
+        for path in self._paths(f"{_STAGED}*"):
+            self._remove(path.name)
+
+    def _in_thread(self, work: Callable[[], None]) -> Future[None]:
+        if self._disk is None:
+            self._disk = ThreadPoolExecutor(1, "waypost-keys")
+        return self._disk.submit(work)
+
+    def _paths(self, pattern: str) -> list[Path]:
+        return [] if self._folder is None else sorted(self._folder.glob(pattern))
+
     def _read(self, pattern: str) -> list[ClusterSecret]:
-        paths = [] if self._folder is None else sorted(self._folder.glob(pattern))
-        return list(map(_load_secret, paths))
+        return list(map(_load_secret, self._paths(pattern)))
 
     def _write(self, name: str, text: str) -> None:
         if self._folder is not None:

@@ -195,6 +195,7 @@ class Node:
             if self.peers is not None:
                 await self.peers.close()
             await self._engine.stop()
+        await self.keys.close()
         if self.audit_trail is not None:
             await asyncio.to_thread(self.audit_trail.close)
         going = Unavailable(
