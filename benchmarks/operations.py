@@ -132,7 +132,8 @@ def contents(count: int) -> Iterator[Command]:
     yield PutNode(NodeEntry("big", "127.250.0.1"))
     yield PutNode(NodeEntry("small", "127.250.0.2"))
     for n in range(10):
-        yield Register(Instance("ten", f"t{n}", f"127.251.0.{n}", 80, node="small" if n else "big"))
+        node = "small" if n else "big"
+        yield Register(Instance("ten", f"t{n}", f"127.251.0.{n}", 80, tags=("http",), node=node))
     for n in range(count):
         service, machine = f"s{n // isqrt(count)}", n // 20
         node = "big" if n % 10 == 0 else f"m{machine}" if n % 2 else ""

@@ -10,11 +10,15 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice
+from queue import SimpleQueue
+from urllib.request import urlopen
+
+import msgspec
 
 from benchmarks.operations import ApiClients, Operations, contents
 from waypost._protocol import wire
 from waypost._protocol.commands import Command, PutKey, Register
-from waypost._protocol.frames import encode_frame
+from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._server.app import Server, new_event_loop
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -66,6 +70,11 @@ def costly(clients: ApiClients, server: Server, count: int) -> Operations:
     yield "DNS for a tag", partial(clients.look_up, "http.ten.service.waypost SRV")
     filtered = wire.Resolve("ten", Query(tags=("http",)))
     yield "native resolve with a filter", partial(clients.native, wire.RESOLVE, filtered)
+    yield "native watch that resumes", partial(_resume, server, "ten")
+    yield "native watch of all that resumes", partial(_resume, server, "")
+    yield "event stream that resumes", partial(_resume_stream, server)
+    for protocol in ("state of the world", "delta"):
+        yield f"xDS wildcard, {protocol}", partial(_subscribe, server, protocol == "delta")
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
     status = encode_frame(wire.STATUS, 2, wire.encode(None))
     frames = hello + status * min(count, PIPELINED) + encode_frame(wire.PING, 0x7F7F7F7F)
@@ -77,6 +86,61 @@ def costly(clients: ApiClients, server: Server, count: int) -> Operations:
     last = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
     requests = get * min(count, PIPELINED) + last
     yield "pipelined HTTP requests", partial(_pipeline, server.http_address, requests, b"alive")
+
+
+def _resume(server: Server, service: str) -> None:
+    """Watch from the first revision, and read until the watch has caught up."""
+    host, _, port = server.native_address.rpartition(":")
+    hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
+    watch = encode_frame(wire.WATCH, 2, wire.encode(wire.Watch(service, since=1)))
+    revision, last, reader = 0, server.node.revision, FrameReader(1 << 30)
+    with socket.create_connection((host, int(port))) as connection:
+        connection.sendall(hello + watch)
+        while revision < last:
+            chunk = connection.recv(1 << 20)
+            assert chunk, "The server closed the connection."
+            for kind, _, body in reader.feed(chunk):
+                if kind in (wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK):
+                    found = msgspec.msgpack.decode(body)
+                    revision = found if kind == wire.BOOKMARK else found[0]
+
+
+def _resume_stream(server: Server) -> None:
+    last = server.node.catalog.history.revision
+    with urlopen(f"http://{server.http_address}/api/v1/watch?since=1") as response:
+        for line in response:
+            if line.startswith(b"id: ") and int(line[4:]) >= last:
+                return
+
+
+def _subscribe(server: Server, is_delta: bool) -> None:
+    """Request all clusters and then their endpoints, and acknowledge each response, like Envoy."""
+    import grpc
+    from envoy.service.discovery.v3 import ads_pb2_grpc, discovery_pb2
+
+    from waypost._server.api.xds.resources import CDS, EDS
+    from waypost._server.api.xds.stream import NAMES_MAX
+
+    names = server.node.catalog.service_names()[:NAMES_MAX]
+    make = discovery_pb2.DeltaDiscoveryRequest if is_delta else discovery_pb2.DiscoveryRequest
+    requests: SimpleQueue[object] = SimpleQueue()
+    options = [("grpc.max_receive_message_length", -1)]
+    with grpc.insecure_channel(server.addresses["xds"], options) as channel:
+        stub = ads_pb2_grpc.AggregatedDiscoveryServiceStub(channel)
+        method = stub.DeltaAggregatedResources if is_delta else stub.StreamAggregatedResources
+        responses = method(iter(requests.get, None))
+        for kind, wanted in ((CDS, []), (EDS, names)):
+            field = {"resource_names_subscribe" if is_delta else "resource_names": wanted}
+            requests.put(make(type_url=kind, **field))
+            left = len(names)
+            while left > 0:
+                response = next(responses)
+                left -= len(response.resources) if response.type_url == kind else 0
+                repeated = {} if is_delta or response.type_url == CDS else field
+                requests.put(
+                    make(type_url=response.type_url, response_nonce=response.nonce, **repeated)
+                )
+    requests.put(None)
 
 
 def _pipeline(address: str, requests: bytes, end: bytes) -> None:

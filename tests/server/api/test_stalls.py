@@ -2,16 +2,20 @@
 
 import asyncio
 import gc
+import json
 from collections.abc import Iterator
 from itertools import product
+from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
-from benchmarks.stalls import SHAPES, stalls_ms
+from benchmarks.stalls import SHAPES, longest_stall_ms, stalls_ms
 from tests.server.api.consul.test_blocking_queries import index_of, until, waits_of
-from tests.server.api.mounted import Mounted
+from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol.commands import Command, PutKey, Register, SetHealth
 from waypost._protocol.queries import select
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.registry.scheduler import scheduler
 from waypost.model import Instance, Query
 
@@ -77,6 +81,22 @@ async def test_large_service_resolves_like_a_small_one(server: Mounted) -> None:
         assert [each["id"] for each in response.json()["instances"]] == [
             record.instance.id for record in expected
         ]
+
+
+async def test_long_audit_lines_are_listed_in_slices(tmp_path: Path) -> None:
+    did = [{"what": "register", "service": "web", "id": f"i{n}", "port": n} for n in range(2_000)]
+    line = json.dumps({"time": "2999", "revision": 1, "did": did}, separators=(",", ":"))
+    async with mounted(NodeConfig(data_dir=str(tmp_path))) as server:
+        (tmp_path / "audit").mkdir(exist_ok=True)
+        (tmp_path / "audit" / f"{1:020}.jsonl").write_text(f"{line}\n" * 200)
+
+        def read() -> None:
+            with urlopen(f"http://{server.server.http_address}/api/v1/audit") as response:
+                assert len(response.read()) > 200 * len(line)
+
+        stall_ms = await longest_stall_ms(read)
+
+    assert stall_ms < STALL_MS_MAX
 
 
 async def test_filter_with_many_patterns_is_rejected(server: Mounted) -> None:

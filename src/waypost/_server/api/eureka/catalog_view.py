@@ -148,7 +148,7 @@ async def application(app: str, instances: list[bytes], form: Form) -> list[byte
     return await json_array(instances, b'{"name":%b,"instance":[' % _encode_json(app), b"]}")
 
 
-def applications(
+async def applications(
     revision: Revision, counts: Counter[Status], parts: list[list[bytes]], form: Form
 ) -> list[bytes]:
     """Wrap encoded applications in an ``applications`` element and return the body as chunks.
@@ -161,8 +161,11 @@ def applications(
         head = b"<versions__delta>%d</versions__delta><apps__hashcode>%b</apps__hashcode>"
         return [b"<applications>", head % (revision, code), *chain(*parts), b"</applications>"]
     head = b'"versions__delta":"%d","apps__hashcode":"%b"' % (revision, code)
-    separated = [each for part in parts for each in (b",", *part)][1:]
-    return [b'{"applications":{%b,"application":[' % head, *separated, b"]}}"]
+    body = [b'{"applications":{%b,"application":[' % head]
+    async for number, part in cooperatively(enumerate(parts)):
+        body += [b",", *part] if number else part
+    body.append(b"]}}")
+    return body
 
 
 def hash_code(counts: Counter[Status]) -> str:
@@ -227,7 +230,7 @@ class CatalogView:
         async for _, shown in self._each():
             counts.update(shown.counts)
             parts.append(await shown.application(form))
-        return applications(revision, counts, parts, form)
+        return await applications(revision, counts, parts, form)
 
     async def _delta(self, form: Form) -> list[bytes]:
         revision, counts = self._reads.catalog.revision, Counter[Status]()
@@ -256,7 +259,7 @@ class CatalogView:
             await application(app, by_app.pop(app), form)
             async for app in cooperatively(list(by_app))
         ]
-        return applications(revision, counts, parts, form)
+        return await applications(revision, counts, parts, form)
 
     async def application(self, service: ServiceName, form: Form) -> list[bytes] | None:
         """Encode one application, or return None if it has no instances."""
@@ -315,7 +318,7 @@ class CatalogView:
                     instances.append(shown.one(key, form))
             if instances:
                 parts.append(await application(app, instances, form))
-        return applications(revision, counts, parts, form)
+        return await applications(revision, counts, parts, form)
 
     async def _each(
         self, names: list[ServiceName] | None = None

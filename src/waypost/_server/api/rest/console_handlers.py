@@ -228,7 +228,7 @@ async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
     )
 
 
-async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
+async def audit(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
     require_request(AUDIT, "read the audit log")
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))
@@ -236,6 +236,5 @@ async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
         line for chunk in call.registry.identities.audit(86_400_000) for line in chunk.splitlines()
     )
     last = await asyncio.to_thread(deque[bytes], lines, LISTED_MAX)
-    return json_response(
-        AuditResponse([msgspec.json.decode(audit_line_view(line)) for line in reversed(last)])
-    )
+    views = map(audit_line_view, reversed(last))
+    return response_of(await json_array(views, b'{"lines":[', b"]}"), b"application/json", [])
