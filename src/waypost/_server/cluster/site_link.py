@@ -223,7 +223,8 @@ class SiteLink:
             connection.send_frame(
                 wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True))
             )
-        if status.age_ms > CUT_OFF_MS:
+        # A node on a slow etcd has old data too, but it still accepts writes.
+        if status.age_ms > CUT_OFF_MS and not status.writable:
             self._set_unready_reason(f"The site's node {status.node} has lost quorum.")
             self._channel.leave()
         elif connection is self._watching and not self._parts:

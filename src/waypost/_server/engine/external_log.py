@@ -37,6 +37,11 @@ class ExternalLog(Protocol):
         ...
 
     @property
+    def has_quorum(self) -> bool:
+        """True if the log's servers have a quorum and respond, even if they do so slowly."""
+        ...
+
+    @property
     def syncs(self) -> tuple[int, float]:
         """The number of durable writes and their total duration in seconds."""
         ...

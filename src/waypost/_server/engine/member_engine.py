@@ -22,7 +22,6 @@ from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
-from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
 from waypost.errors import CorruptData, Unavailable, WaypostError
@@ -183,6 +182,11 @@ class MemberEngine:
         return self._fresh_ns
 
     @property
+    def has_external_quorum(self) -> bool:
+        """True if the log is external and has a quorum, even if it responds slowly."""
+        return self._external is not None and self._external.has_quorum
+
+    @property
     def is_busy(self) -> bool:
         """True while a write to the disk or the external log is in flight."""
         external = self._external
@@ -192,8 +196,7 @@ class MemberEngine:
     def is_committing(self) -> bool:
         """True while entries are waiting for a disk, on this node or on other reachable members."""
         if self._external is not None:
-            age_ms = (self._time.clock() - self._external.fresh_ns) // 1_000_000
-            return self._external.is_busy and age_ms <= CUT_OFF_MS
+            return self._external.is_busy and self._external.has_quorum
         status = self._member.status
         return self.is_busy or (status.leader != 0 and status.last > status.commit)
 

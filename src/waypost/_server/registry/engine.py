@@ -141,6 +141,11 @@ class Engine(OrderedLog, Protocol):
         ...
 
     @property
+    def has_external_quorum(self) -> bool:
+        """True if the log is external and has a quorum, even if it responds slowly."""
+        ...
+
+    @property
     def member_status(self) -> MemberStatus: ...
 
     @property

@@ -63,6 +63,11 @@ class Freshness:
             return AGE_UNKNOWN_MS
         return max(0, self._clock() - self._fresh_ns) // 1_000_000
 
+    def is_cut_off(self) -> bool:
+        """Return True if the node has lost contact with a quorum."""
+        engine = self._engine
+        return engine is not None and self.age_ms() > CUT_OFF_MS and not engine.has_external_quorum
+
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until every entry committed before this call has been applied on this node."""
         requested_ns = self._clock()
@@ -77,7 +82,7 @@ class Freshness:
 
     async def require_majority(self) -> None:
         """Raise ``CutOff`` if the node has lost contact with a quorum."""
-        if self.age_ms() <= CUT_OFF_MS:
+        if not self.is_cut_off():
             return
         with contextlib.suppress(TimeoutError, Unavailable):
             async with asyncio.timeout(MAJORITY_WAIT_S):

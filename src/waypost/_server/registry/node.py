@@ -27,7 +27,7 @@ from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.clients import Clients
 from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.engine import Engine
-from waypost._server.registry.freshness import AGE_UNKNOWN_MS, CUT_OFF_MS, Freshness
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
@@ -339,7 +339,7 @@ class Node:
         lease. A cut-off node also does not expire leases, because its clients have no way to renew
         them.
         """
-        return self.age_ms > CUT_OFF_MS
+        return self.freshness.is_cut_off()
 
     def note_seen_by_client(self, revision: Revision) -> None:
         """Record a revision that a client has seen, to detect that the log was rolled back."""

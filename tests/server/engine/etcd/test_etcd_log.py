@@ -97,6 +97,17 @@ async def test_a_lost_answer_is_not_a_second_entry(settings: EtcdSettings) -> No
         assert again.follower.payloads == [b"%d" % n for n in range(1, 21)]
 
 
+async def test_single_timeout_of_a_write_is_not_reported(settings: EtcdSettings) -> None:
+    client = Forgetful(settings)
+    async with writer(settings, "a", client) as a:
+        client.losses = 2
+        a.log.append(b"1", 1)
+        while client.losses:
+            await asyncio.sleep(0.001)
+
+        assert not list(a.log.problems())
+
+
 async def test_a_start_that_was_not_answered_may_be_tried_again(settings: EtcdSettings) -> None:
     async with writer(settings, "a") as a:
         for n in range(1, 4):

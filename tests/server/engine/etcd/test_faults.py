@@ -11,9 +11,11 @@ from tests.server.engine.etcd.logs import writer
 from tests.server.engine.etcd.servers import EtcdServer, three
 from tests.server.engine.etcd.world import member, until
 
+from waypost._server.engine.etcd import log
 from waypost._server.engine.etcd.log_setup import find_epoch
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
 
@@ -78,6 +80,25 @@ async def test_without_a_majority_writes_and_linearizable_reads_fail_and_say_so(
         assert a.follower.request_ids == [1, 4]
         await until(lambda: a.log.is_writable)  # the watch may tell it before the answer does
         assert a.follower.payloads in ([b"1", b"4"], [b"1", b"2", b"4"])
+
+
+async def test_slow_etcd_is_not_reported_as_lost_quorum(
+    settings: EtcdSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with member(settings) as a:
+        node, part = a.node, a.part
+        await until(lambda: part.node_leases.guard is not None)
+        monkeypatch.setattr(part.client, "snapshot_of", lambda _: asyncio.Event().wait())
+
+        await until(lambda: node.age_ms > CUT_OFF_MS and node.is_ready()[0])
+        await node.freshness.require_majority()
+
+        with monkeypatch.context() as hung:
+            hung.setattr(log, "HUNG_NS", CUT_OFF_MS * 1_000_000 // 2)
+            assert node.is_cut_off
+        with monkeypatch.context() as without_lease:
+            without_lease.delitem(part.node_leases.alive, node.name)
+            assert node.is_cut_off
 
 
 async def test_a_member_that_stands_still_is_left_for_another(cluster: list[EtcdServer]) -> None:

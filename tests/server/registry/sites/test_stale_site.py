@@ -7,6 +7,8 @@ from tests.server.cluster.nodes import scenario
 from tests.server.registry.sites.world import World, until
 
 from waypost._server import app
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.registry.freshness import CUT_OFF_MS
 
 
 async def test_copy_is_not_replaced_by_another_cluster_without_a_quorum(
@@ -30,3 +32,19 @@ async def test_copy_is_not_replaced_by_another_cluster_without_a_quorum(
         await until(lambda: "lost quorum" not in site.unready_reason)
         assert site.cluster == far.server.node.cluster
         assert set(site.catalog.service("orders") or ()) == {"far"}
+
+
+async def test_link_to_a_site_on_a_slow_etcd_stays_up(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    near, far, _ = await world.pair()
+    assert near.server._links is not None
+    (site,) = near.server._links.sites
+    reasons: list[str] = []
+    monkeypatch.setattr(MemberEngine, "has_external_quorum", True)
+    monkeypatch.setattr(far.server.node.freshness, "age_ms", lambda: 2 * CUT_OFF_MS)
+    monkeypatch.setattr(site, "set_unready_reason", reasons.append)
+
+    await until(lambda: bool(reasons))
+
+    assert reasons[-1] == ""

@@ -132,6 +132,11 @@ class EtcdEpoch:
         return self.log.fresh_ns
 
     @property
+    def has_quorum(self) -> bool:
+        # The other nodes expire the sessions of a node that has lost its etcd lease.
+        return self.log.has_quorum and self._me.node.name in self.node_leases.alive
+
+    @property
     def syncs(self) -> tuple[int, float]:
         return self.log.transactions
 

@@ -36,6 +36,8 @@ from waypost._server.engine.etcd.restores import (
 from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient, pause_after
+from waypost._server.registry.freshness import CUT_OFF_MS
+from waypost._server.registry.writes.slow_log import HUNG_NS
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
@@ -48,6 +50,11 @@ increasingly stale.
 """
 PROBE_S: Final = 2.0
 """How often a node checks that etcd accepts writes. Each check costs etcd one consensus round."""
+_PING_S: Final = 0.25
+"""How often a node checks that etcd has a leader, while the node's data is older than ``FRESH_S``.
+
+The first response then arrives well before the node would count as cut off.
+"""
 _LEAVE_S: Final = 2.0
 """How long to wait for pending writes during shutdown.
 
@@ -123,6 +130,9 @@ class EtcdLog:
         self.is_sealed = False
         self.fresh_ns = 0
         """The latest time at which this node was known to have all committed entries."""
+        self._confirmed_ns = 0
+        """The time at which ``fresh_ns`` last advanced."""
+        self._leader_seen_ns = 0
         self._registry_id = ""
         self._clock = clock
         self._follower = follower
@@ -149,11 +159,9 @@ class EtcdLog:
         if self.is_sealed:
             return
         await self.writer.take_over()
-        self.fresh_ns = self._clock()
-        self.tasks = [
-            asyncio.create_task(self._guarded(part))
-            for part in (self.writer.run, self._watch, self._confirm, self._keep_probing)
-        ]
+        self.fresh_ns = self._confirmed_ns = self._clock()
+        parts = (self.writer.run, self._watch, self._confirm, self._keep_probing, self._keep_pinging)
+        self.tasks = [asyncio.create_task(self._guarded(part)) for part in parts]
 
     async def stop(self) -> None:
         """Finish the writes in flight and stop. The caller must fail any remaining requests."""
@@ -199,6 +207,20 @@ class EtcdLog:
         """True if the log accepts appends and etcd is reachable."""
         is_open = self.is_started and self._failure is None and not self.is_sealed
         return is_open and self.writer.is_reachable and not self.writer.rejection
+
+    @property
+    def has_quorum(self) -> bool:
+        """True if etcd has a quorum and still confirms reads, even if it does so slowly.
+
+        Reads wait for etcd's disks, so their age alone cannot distinguish a slow etcd from an
+        unreachable one.
+        """
+        now_ns = self._clock()
+        return (
+            now_ns - max(self.fresh_ns, self._leader_seen_ns) <= CUT_OFF_MS * 1_000_000
+            and now_ns - self._confirmed_ns < HUNG_NS
+            and self.writer.is_reachable
+        )
 
     def problems(self) -> Iterator[NodeProblem]:
         """Yield a problem if etcd is unreachable or rejects writes."""
@@ -407,7 +429,7 @@ class EtcdLog:
     def _pass_barriers(self) -> None:
         while self._passing and self._passing[0][0] <= self.position.version:
             _, requested_ns, request_ids = self._passing.pop(0)
-            self.fresh_ns = requested_ns
+            self.fresh_ns, self._confirmed_ns = requested_ns, self._clock()
             for request_id in request_ids:
                 self._follower.caught_up(request_id)
 
@@ -417,6 +439,13 @@ class EtcdLog:
         while True:
             await asyncio.sleep(PROBE_S)
             await self.writer.probe()
+
+    async def _keep_pinging(self) -> None:
+        while True:
+            await asyncio.sleep(_PING_S)
+            now_ns = self._clock()
+            if now_ns - self.fresh_ns > FRESH_S * 1e9 and await self.client.has_leader():
+                self._leader_seen_ns = now_ns
 
     async def _guarded(self, part: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:

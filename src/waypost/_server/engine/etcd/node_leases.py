@@ -33,10 +33,10 @@ LEASE_S: Final = 5
 The TTL is long enough for the lease to survive a typical etcd leader election, and short enough to
 detect a failed node quickly.
 """
-RENEW_S: Final = 1.5
+RENEW_S: Final = 0.5
 """The interval between lease renewals.
 
-With this interval, the lease does not expire even if two consecutive renewals fail.
+etcd delays a renewal for up to two disk syncs. With this interval, the lease survives syncs of 2 s.
 """
 _RETRY_S: Final = 0.5
 """The delay before a failed etcd request is retried.

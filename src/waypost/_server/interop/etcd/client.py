@@ -203,6 +203,15 @@ class EtcdClient:
         _, ttl_s = rpc.parse_lease(await self._call(rpc.KEEP_ALIVE, rpc.lease_request(lease)))
         return ttl_s > 0
 
+    async def has_leader(self) -> bool:
+        """Return True if the current endpoint responds and has a leader. This never fails over."""
+        # Unlike reads, lease renewals and the status, the member list does not wait for a disk.
+        try:
+            call, _ = await self._attempt(self._current, rpc.MEMBER_LIST, b"", self._token)
+        except TimedOut:
+            return False
+        return call.code().name == "OK"
+
     async def database_bytes(self) -> int:
         """Return the size of etcd's database in bytes."""
         return rpc.parse_database_bytes(await self._call_with_retries(rpc.STATUS, b""))
