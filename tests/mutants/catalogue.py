@@ -325,6 +325,14 @@ MUTANTS: tuple[Mutant, ...] = (
         ("tests/consensus/core/test_slow_disks.py",),
     ),
     Mutant(
+        "23",
+        "a-slow-successor-deposes-the-leader-before-it-asks-for-votes",
+        _C + "replicated",
+        " or not self._is_storing_own_vote:",
+        " or True:",
+        ("tests/consensus/core/test_slow_disks.py",),
+    ),
+    Mutant(
         "30",
         "late-promises-do-not-count",
         _C + "roles",

@@ -21,10 +21,10 @@ CONNECT_S: Final = 3.0
 
 Administrative requests are not retried, so the timeout is generous.
 """
-CHANGE_S: Final = 30.0
+CHANGE_S: Final = 60.0
 """The timeout for a membership or access change.
 
-Adding a node includes waiting for the new node to catch up with the log, so the timeout is long.
+The value exceeds the sum of the node's own timeouts, whose errors name the step that failed.
 """
 
 

@@ -117,6 +117,21 @@ def test_slow_leader_hands_over_to_a_faster_disk(
     assert last != first
 
 
+@pytest.mark.parametrize("sync_ms", [50, 500, 2000])
+def test_transfer_reaches_its_target_on_slow_disks(engine: str, sync_ms: int) -> None:
+    cluster = Cluster(engine, sync_ms, sync_ms, sync_ms)
+    first = cluster.commit(within_ms=1000 + 10 * sync_ms)
+    for _ in range(2 * sync_ms // STEP_MS):
+        cluster.step()
+    target = first % 3 + 1
+
+    cluster.core(first).transfer(cluster.now_ms * MS, target)
+    for _ in range((1000 + 3 * sync_ms) // STEP_MS):
+        cluster.step()
+
+    assert cluster.leaders == [first, target]
+
+
 def test_leader_stays_while_all_disks_hang(engine: str) -> None:
     cluster = Cluster(engine, 0, 0, 0)
     first = cluster.commit(within_ms=1000)

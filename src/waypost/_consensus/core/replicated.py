@@ -75,7 +75,8 @@ class ReplicatedCore(Roles):
             return
         match message:
             case Append():
-                self._on_append(src, message)
+                if self._admits(message.ballot) or not self._is_storing_own_vote:
+                    self._on_append(src, message)
             case Ack():
                 self._on_ack(src, message)
             case Prepare():

@@ -196,6 +196,15 @@ class Roles(ABC):
         state = self._state
         return self._is_stalled or state.is_promising_slowly or state.now < self._peers_write_until
 
+    @property
+    def _is_storing_own_vote(self) -> bool:
+        """True while this candidate's requests for votes are waiting for its disk.
+
+        The candidate must not reject the old leader's appends yet. That leader would step down and
+        win the next election before the requests arrive, which would undo a leadership transfer.
+        """
+        return self._role == "candidate" and not self._state.journal.hard_state_is_durable
+
     def _wait_for_peer_disks(self) -> None:
         """Wait as long for the peers' disks as this member has waited for its own disk."""
         state, journal = self._state, self._state.journal

@@ -32,21 +32,27 @@ log = logging.getLogger("waypost.cluster")
 
 CHANGE_S: Final = 10.0
 """The timeout for committing a membership change. It is long enough for several elections."""
-EPOCH_START_S: Final = 5.0
-"""How long to wait for a new epoch to elect a leader and replicate the earlier entries.
+ELECTION_S: Final = 15.0
+"""How long to wait for the new leader after a leadership transfer or in a new epoch.
 
-A healthy cluster needs only a fraction of this time.
+An election takes about five disk syncs in a row, so the value is enough for syncs of 2 s.
 """
+RELEASE_S: Final = 5.0
+"""How long a change waits for the previous change to take effect. It must be below ``CHANGE_S``."""
 LEADERLESS_S: Final = 2.0
 """How long a membership change waits for a leader or a reachable peer.
 
 The value is longer than a normal election.
 """
 HAND_OVER_S: Final = 1.0
-"""The timeout for a leadership transfer.
+"""How long a planned shutdown waits for another leader. A longer wait would delay the shutdown."""
+TRANSFER_STEP_S: Final = 2.5
+"""How long a requested transfer pauses writes while the successor stores the log, or its own vote.
 
-A planned shutdown waits for the transfer, so the timeout is short.
+The value allows a sync of 2 s, and is shorter than the time for which a write waits for a leader.
 """
+TRANSFER_AGAIN_S: Final = 0.05
+"""How often a transfer is repeated. The core abandons a transfer after one election timeout."""
 POLL_S: Final = 0.005
 """How often the engine's status is polled during a membership change.
 
@@ -127,13 +133,13 @@ class Membership:
                 f"Node {self._me.name} has no leader. Make sure that a majority of the members is "
                 "running and can reach each other."
             )
-        within_s = CHANGE_S + EPOCH_START_S + (PREFLIGHT_S if request.engine == ETCD else 0)
+        within_s = CHANGE_S + ELECTION_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return wire.decode_cluster_state(body)
 
     async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         request = wire.decode_cluster_request(body)
-        if self._engine.member_status.leader != self._me.nid:
+        if not self._leads():
             raise Unavailable("The leader has just changed. Try again.")
         return wire.encode(await self._perform(request))
 
@@ -154,8 +160,8 @@ class Membership:
                     await self._transfer(request.name)
                 case "switch":
                     await self._switch(request)
-                case "upgrade":
-                    pass  # The node that receives this request handles it and does not forward it.
+                case other:
+                    raise Invalid(f"{other!r} is not a membership change.", field="operation")
         return self.state()
 
     # Changes
@@ -206,14 +212,36 @@ class Membership:
         to = self._member(name) if name else 0
         if to == self._me.nid:
             return
-        others = [to] if to else [*epoch.members]
-        is_there = await self._until(lambda: any(map(self._peers.is_up, others)), LEADERLESS_S)
-        is_over = is_there and await self.hand_over(to)
+        is_there = await self._until(
+            lambda: self._peers.is_up(to or self._successor()), LEADERLESS_S
+        )
+        is_over = is_there and await self._transfer_to(to or self._successor())
         if not is_over or (to and self._engine.member_status.leader != to):
             raise Unavailable(
                 f"Leadership was not transferred to {name or 'another member'}. Check in 'waypost "
                 "cluster status' that it is up and has caught up, then try again."
             )
+
+    async def _transfer_to(self, to: int) -> bool:
+        """Transfer leadership despite slow disks or links. Return True if another node leads."""
+
+        def has_whole_log() -> bool:
+            status = self._engine.member_status
+            return dict(status.matches).get(to, 0) >= status.last
+
+        async def pause_writes_until(is_done: Callable[[], bool]) -> bool:
+            until_ns = self._clock() + int(TRANSFER_STEP_S * 1e9)
+            while self._clock() < until_ns:
+                self._engine.transfer(to)
+                if await self._until(lambda: is_done() or not self._leads(), TRANSFER_AGAIN_S):
+                    return True
+            return False
+
+        if not await pause_writes_until(has_whole_log):
+            return False
+        # Another write would make the successor's log too old while the successor stores its vote.
+        await pause_writes_until(self._follows)
+        return await self._until(self._follows, ELECTION_S)
 
     async def _change(
         self, engine: str, members: dict[int, Peer], settings: dict[str, str] | None = None
@@ -232,7 +260,7 @@ class Membership:
         leads = self._me.nid if self._me.nid in members else self._best(members)
         try:
             async with asyncio.timeout(CHANGE_S):
-                await self._until(lambda: self._engine.member_status.released)
+                await self._until(lambda: self._engine.member_status.released, RELEASE_S)
                 await self._security.record_nodes()
                 if self._engine.member_status.epoch.number != status.epoch.number:
                     raise Unavailable("The cluster's members changed in the meantime. Try again.")
@@ -280,24 +308,18 @@ class Membership:
         )
         return (await self.external_logs.preflight(_decode_settings(body))).encode()
 
-    async def hand_over(self, to: int = 0) -> bool:
-        """Transfer leadership to the member with id ``to``.
+    async def hand_over(self) -> None:
+        """Transfer leadership before a planned shutdown, if this node is the leader."""
+        has_leader = self._engine.member_status.epoch.engine != ETCD
+        if has_leader and self._leads() and self._peers.is_up(to := self._successor()):
+            self._engine.transfer(to)
+            await self._until(self._follows, HAND_OVER_S)
 
-        If ``to`` is 0, choose the most up-to-date member. Return False if this node is the leader
-        and no other member took over in time.
-        """
-        status = self._engine.member_status
-        if status.epoch.engine == ETCD or status.leader != self._me.nid:
-            return True  # This node is not the leader, so there is nothing to transfer.
-        others = {nid: peer for nid, peer in status.epoch.members.items() if nid != self._me.nid}
-        if to == self._me.nid or not any(self._peers.is_up(nid) for nid in others):
-            return False
-        self._engine.transfer(to or self._best(others))
+    def _leads(self) -> bool:
+        return self._engine.member_status.leader == self._me.nid
 
-        def is_over() -> bool:
-            return self._engine.member_status.leader not in (0, self._me.nid)
-
-        return await self._until(is_over, HAND_OVER_S)
+    def _follows(self) -> bool:
+        return self._engine.member_status.leader not in (0, self._me.nid)
 
     async def _at_work(self, number: int) -> None:
         """Wait until an epoch has a leader and a majority has stored all earlier entries."""
@@ -306,14 +328,14 @@ class Membership:
             now = self._engine.member_status
             return now.epoch.number >= number and now.leader != 0 and now.released
 
-        if not await self._until(is_at_work):
+        if not await self._until(is_at_work, ELECTION_S):
             raise Unavailable(
                 f"Epoch {number} is committed but not operational yet. A majority of "
                 f"{_names(self._engine.member_status.epoch.members)} must be running. Check "
                 "'waypost cluster status'."
             )
 
-    async def _until(self, what: Callable[[], bool], within_s: float = EPOCH_START_S) -> bool:
+    async def _until(self, what: Callable[[], bool], within_s: float) -> bool:
         deadline = self._clock() + int(within_s * 1e9)
         while not what():
             if self._clock() > deadline:
@@ -360,6 +382,12 @@ class Membership:
         """Return the id of the reachable member with the most complete log."""
         matches = dict(self._engine.member_status.matches)
         return max(members, key=lambda nid: (self._peers.is_up(nid), matches.get(nid, -1), -nid))
+
+    def _successor(self) -> int:
+        """Return the id of the best other member, or 0 if there is no other member."""
+        members = self._engine.member_status.epoch.members
+        others = {nid: peer for nid, peer in members.items() if nid != self._me.nid}
+        return self._best(others) if others else 0
 
     def _member(self, name: str) -> int:
         epoch = self._engine.member_status.epoch
@@ -448,7 +476,7 @@ class Membership:
             is_near = status.started and self._clock() - status.fresh < CAUGHT_UP_NS
             if is_near and status.leader not in (0, self._me.nid):
                 try:
-                    await self._calls.call(status.leader, JOIN, b"", CHANGE_S + EPOCH_START_S)
+                    await self._calls.call(status.leader, JOIN, b"", CHANGE_S + ELECTION_S)
                 except Invalid as error:
                     log.error("This node cannot join the cluster: %s", error)
                     return

@@ -389,7 +389,9 @@ class NodeRegistry:
         if request.operation == "upgrade":
             await node.barrier()
             await node.cluster_version.upgrade(self.write)
-            # A node without peers can be upgraded too, so the response lists no members.
+            if peers is not None:
+                return await peers.handle(ClusterRequest("status"))
+            # A node without a data directory can be upgraded too, but its cluster has no members.
             status, revision = node.engine.status, node.revision
             engine = status.engine, status.epoch, status.released, status.leader
             return ClusterState(node.name, node.cluster, *engine, revision, revision, [])
