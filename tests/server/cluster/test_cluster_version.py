@@ -38,6 +38,7 @@ async def open_registry(path: Path) -> NodeRegistry:
 
 async def test_new_node_starts_at_the_newest_version(tmp_path: Path) -> None:
     registry = await open_registry(tmp_path)
+    assert registry.status(None).warnings == [], "The first version is not committed yet."
     await registry.write([FireEvent("e-1", "deploy")])
 
     assert registry.status(None).cluster_version == NEWEST
@@ -52,6 +53,7 @@ async def test_new_cluster_starts_at_the_newest_version(tmp_path: Path) -> None:
             await world.register(name, name)
 
         assert {server.node.catalog.version for server in world.up.values()} == {NEWEST}
+        assert [each.name for each in (await world.request("upgrade")).members] == [*"abc"]
 
 
 async def test_old_directory_keeps_its_version_until_upgraded(tmp_path: Path) -> None:

@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 from tests.server.cluster.nodes import World, scenario
 
+from waypost._protocol.versions import NEWEST
 from waypost._server import app
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.engine.member_engine import RECOVERING
+from waypost._server.registry import cluster_version
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
+from waypost.model import Instance
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -48,11 +51,34 @@ async def test_member_restarted_alone_serves_its_last_state(
             await world.stop()
 
 
-async def test_member_with_an_old_disk_image_recovers(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+async def test_member_that_has_not_caught_up_reports_no_problems_of_its_catalog(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with scenario(tmp_path) as world:
         await world.start(*"abc")
+        registry, node = world.up["a"].registry, world.up["a"].node
+        await replicate(world, "first")
+        await registry.register(Instance("down", "i", "127.1.0.1", 1), ttl_ms=0)
+        await registry.drain("down", "i", 0)
+        kinds = {"ServiceDown", "CredentialEnding", "UpgradeUnfinished"}
+        monkeypatch.setattr(cluster_version, "NEWEST", NEWEST + 1)
+        monkeypatch.setattr(node.cluster_version, "_outdated", list)
+        monkeypatch.setattr(node, "tokens_left_ms", lambda: {"ci": 1})
+        await until(lambda: kinds <= {each.kind for each in node.problems.current()})
+
+        monkeypatch.setattr(node.freshness, "age_ms", lambda: AGE_UNKNOWN_MS)
+
+        assert not kinds & {each.kind for each in node.problems.current()}
+
+
+@pytest.mark.parametrize(
+    ("engine", "has_new_leader"), [("raft", False), ("raft", True), ("paxos", True)]
+)
+async def test_member_with_an_old_disk_image_recovers(
+    engine: str, has_new_leader: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start(*"abc", engine=engine)
         await replicate(world, "old")
         restored = next(name for name in "bc" if name != world.up["a"].node.leader)
         shutil.copytree(tmp_path / restored, tmp_path / "image")
@@ -60,10 +86,12 @@ async def test_member_with_an_old_disk_image_recovers(
         await world.up.pop(restored).stop()
         shutil.rmtree(tmp_path / restored)
         (tmp_path / "image").rename(tmp_path / restored)
+        if has_new_leader:  # The new leader does not know which entries the member acknowledged.
+            await world.request("transfer")
 
-        await world.start(restored)
+        await world.start(restored, engine=engine)
 
         node = world.up[restored].node
         await until(lambda: node.is_ready()[0])
         assert "new" in (node.catalog.service("orders") or ())
-        assert RECOVERING in caplog.messages
+        assert has_new_leader or RECOVERING in caplog.messages

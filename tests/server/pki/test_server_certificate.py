@@ -81,7 +81,7 @@ def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_chan
 
 def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Path) -> None:
     clock = Clock()
-    files = write_own(tmp_path, in_days(90))
+    files = write_own(tmp_path, in_days(2))
     certificate = ServerCertificate(UsersFiles(*files), clock)
     before = shown(certificate.context(), "localhost", AUTHORITY_PEM)
     old_key = Path(files[1]).read_bytes()

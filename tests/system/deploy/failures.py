@@ -254,11 +254,13 @@ def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
     assert node.process is not None
     resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (400, 400))
     with contextlib.ExitStack() as clients:
-        for _ in range(275):
-            client = socket.create_connection(("127.0.0.1", int(node.http.rpartition(":")[2])))
-            clients.enter_context(client).sendall(
-                b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n"
-            )
+        address = "127.0.0.1", int(node.http.rpartition(":")[2])
+        sockets = [clients.enter_context(socket.create_connection(address)) for _ in range(300)]
+        for client in sockets:
+            client.sendall(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert client.recv(1_000)
+        for client in sockets[:15]:  # Free descriptors with low numbers must not hide the problem.
+            client.close()
         yield node
 
 

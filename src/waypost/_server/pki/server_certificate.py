@@ -195,10 +195,8 @@ class ServerCertificate:
         message = self._last_error
         if left_s <= WARN_S:
             when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"
-            message = (
-                f"The certificate for HTTPS and xDS {when}. Replace the --tls-cert and --tls-key "
-                "files."
-            )
+            fix = self._last_error or "Replace the --tls-cert and --tls-key files."
+            message = f"The certificate for HTTPS and xDS {when}. {fix}"
         severity: Severity = "warning" if left_s > 0 else "error"
         return (
             [NodeProblem("CredentialEnding", severity, message, "certificate")] if message else []

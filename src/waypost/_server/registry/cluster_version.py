@@ -32,6 +32,9 @@ class VersionedNode(Protocol):
     def peers(self) -> PeerNodes | None: ...
 
     @property
+    def is_cut_off(self) -> bool: ...
+
+    @property
     def writes(self) -> WriteQueue: ...
 
 
@@ -101,12 +104,18 @@ class ClusterVersion:
         if len({build.version for build in builds.values()}) > 1:
             listed = ", ".join(f"{name} runs {build.version}" for name, build in builds.items())
             warning = f"The nodes run different builds ({listed}). Finish or roll back the upgrade."
-        elif version < NEWEST and not self._absent() and not self._outdated():
+        elif self._is_upgrade_due():
             warning = (
                 f"All nodes support cluster version {NEWEST}, but the cluster still uses version "
                 f"{version}. Run 'waypost cluster upgrade' once you no longer need to roll back."
             )
         return [NodeProblem("UpgradeUnfinished", "warning", warning)] if warning else []
+
+    def _is_upgrade_due(self) -> bool:
+        # A new cluster gets its version with the first write, which also sets the catalog's time.
+        if self._node.is_cut_off or not self._node.catalog.now_ms:
+            return False
+        return self._node.catalog.version < NEWEST and not self._absent() and not self._outdated()
 
     def _absent(self) -> list[str]:
         return sorted(set(self._node.engine.status.members) - set(self.builds()))

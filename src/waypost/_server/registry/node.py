@@ -122,7 +122,7 @@ class Node:
         """
 
     def _add_problem_sources(self) -> None:
-        self.problems.add(self.eviction_pause.problems)
+        self.problems.add(lambda: [] if self.is_cut_off else self.eviction_pause.problems())
         self.problems.add_readiness(self._readiness_problems)
         self.problems.add(self.ticker.problems)
         self.problems.add(self.connection_tracker.problems, is_private=True)

@@ -5,6 +5,9 @@ and the log all read this list, so they cannot disagree. To report a new failure
 
 The list is computed from its sources whenever it is read, so a problem disappears as soon as its
 cause does. A source that raises an exception is itself reported as a problem.
+
+A node that is cut off may have an empty or outdated catalog, so its sources must not report
+problems that they derive from the catalog.
 """
 
 import asyncio

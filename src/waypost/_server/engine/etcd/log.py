@@ -160,7 +160,13 @@ class EtcdLog:
             return
         await self.writer.take_over()
         self.fresh_ns = self._confirmed_ns = self._clock()
-        parts = (self.writer.run, self._watch, self._confirm, self._keep_probing, self._keep_pinging)
+        parts = (
+            self.writer.run,
+            self._watch,
+            self._confirm,
+            self._keep_probing,
+            self._keep_pinging,
+        )
         self.tasks = [asyncio.create_task(self._guarded(part)) for part in parts]
 
     async def stop(self) -> None:

@@ -197,7 +197,7 @@ class Writer:
             try:
                 response = await self._attempt(item)
             except TimedOut as error:
-                # One timeout does not show that etcd is down, because the next attempt waits longer.
+                # After one timeout, etcd may only be slow. The next attempt waits longer.
                 if loop.time() - began >= self.write_s:
                     self.on_no_response(tried, error)
                     self._log.not_put(item, _unknown(error.message))

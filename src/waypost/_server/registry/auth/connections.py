@@ -58,6 +58,9 @@ class ServingNode(WritingNode, Protocol):
     files: Files
     audit_trail: AuditTrail | None
 
+    @property
+    def is_cut_off(self) -> bool: ...
+
     def tokens_left_ms(self) -> dict[str, int]:
         """Return the milliseconds until each identity's last token expires.
 
@@ -425,7 +428,7 @@ class ConnectionTracker:
             f"The token of {name!r} expires in {left_ms / 3_600_000:.0f} h. Run 'waypost "
             f"rotate {name}' if it is still needed."
             for name, left_ms in node.tokens_left_ms().items()
-            if left_ms < WARN_OF_END_MS
+            if left_ms < WARN_OF_END_MS and not node.is_cut_off
         ]
         return [
             *(NodeProblem("InsecureAccess", "warning", *each) for each in insecure),

@@ -34,6 +34,8 @@ SYNCS_MIN: Final = 5
 """The number of syncs that is needed to rate a disk, so that a few outliers have no effect."""
 FILES_SHARE: Final = 0.7
 """The share of the open-file limit that may be in use. The rest leaves time to raise the limit."""
+_FILE_SAMPLES: Final = 100
+"""The number of descriptors to check, which estimates the share in use to about one percent."""
 _SAMPLE_NS: Final = 1_000_000_000
 """The interval between samples of a counter, which bounds the number of samples in the window."""
 _SCAN_STEPS: Final = 1_000
@@ -123,7 +125,7 @@ class Monitor:
             yield NodeProblem("SlowDisk", "warning", message)
 
     def _check_services(self) -> Iterator[NodeProblem]:
-        if down := self._down.union(missing_services(self._node)):
+        if not self._node.is_cut_off and (down := self._down.union(missing_services(self._node))):
             more = f" and {len(down) - _NAMES_MAX} more" if len(down) > _NAMES_MAX else ""
             message = (
                 f"There is no usable instance of {', '.join(nsmallest(_NAMES_MAX, down))}{more}. "
@@ -163,11 +165,16 @@ def _check_files() -> Iterator[NodeProblem]:
 
 
 def _is_short_of_files(limit: int) -> bool:
-    # Listing the open files is too slow with many clients. The system assigns the lowest free
-    # descriptor, so all descriptors below that one are in use.
+    # Listing the open files is too slow with many clients, so check evenly spaced descriptors. The
+    # lowest free descriptor would be misleading, because every closed connection leaves a gap.
+    free = (n for n in range(_FILE_SAMPLES, 0, -1) if not _is_open(limit * n // _FILE_SAMPLES - 1))
+    tolerated = round((1 - FILES_SHARE) * _FILE_SAMPLES)
+    return len(list(islice(free, tolerated))) < tolerated
+
+
+def _is_open(descriptor: int) -> bool:
     try:
-        lowest_free = os.open(os.devnull, os.O_RDONLY)
+        os.fstat(descriptor)
     except OSError:
-        return True
-    os.close(lowest_free)
-    return lowest_free > FILES_SHARE * limit
+        return False
+    return True
