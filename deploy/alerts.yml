@@ -58,6 +58,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "A listener or background task of {{ $labels.instance }} is not running.", runbook: "docs/runbook.md#waypostcomponentdown"}
+      # This rule uses a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
         expr: max by (job, service) (waypost_service_pickable) == 0
         for: 2m
@@ -68,10 +69,10 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Unusually many leases expired in 15 minutes.", runbook: "docs/runbook.md#waypostleasesexpiring"}
       - alert: WaypostEvictionPaused
-        expr: max by (job) (waypost_eviction_paused) > 0
+        expr: max by (job) (waypost_problems{kind="EvictionPaused"}) > 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "Many providers fell silent together. The eviction of {{ $value }} instances is paused for up to 5 minutes.", runbook: "docs/runbook.md#waypostevictionpaused"}
+        annotations: {summary: "Many providers fell silent together. Their eviction is paused for up to 5 minutes.", runbook: "docs/runbook.md#waypostevictionpaused"}
       - alert: WaypostBackupOverdue
         expr: waypost_problems{kind="BackupOverdue"} > 0
         for: 5m
@@ -87,10 +88,10 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Clients are not secured, or a token was sent in plaintext.", runbook: "docs/runbook.md#waypostinsecureaccess"}
       - alert: WaypostSiteLinkDown
-        expr: waypost_site_up == 0
+        expr: waypost_problems{kind="SiteLinkDown"} > 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "The link from {{ $labels.instance }} to site {{ $labels.site }} is down.", runbook: "docs/runbook.md#waypostsitelinkdown"}
+        annotations: {summary: "A link from {{ $labels.instance }} to another site is down.", runbook: "docs/runbook.md#waypostsitelinkdown"}
       - alert: WaypostSyncFailing
         expr: max by (job) (waypost_problems{kind="SyncFailing"}) > 0
         for: 5m

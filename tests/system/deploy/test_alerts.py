@@ -108,6 +108,7 @@ def test_each_kind_of_problem_has_an_alert_a_runbook_entry_and_a_test() -> None:
     assert re.findall(r"^## (\w+)", runbook, re.MULTILINE) == ALERTS
     assert re.findall(r"runbook.md#(\w+)", RULES.read_text()) == list(map(str.lower, ALERTS))
     assert set(FAILURES) == set(KINDS)
+    assert set(KINDS) - set(re.findall(r'kind=~?"(\w+)', RULES.read_text())) == {"ServiceDown"}
 
 
 def test_every_metric_of_the_dashboard_is_exported(lab: Lab) -> None:
