@@ -18,7 +18,7 @@ import click
 import msgspec
 
 from waypost._cli import exits, output
-from waypost._cli.options import json_option
+from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.port_holder import bind_error, find_holder
 from waypost._cli.terminal import sentence
 from waypost._client.connect import ADDRESS_VARIABLE
@@ -136,12 +136,18 @@ class Finding(msgspec.Struct, frozen=True):
     help="Check these cluster members and any other members that they report. A connection "
     "string is accepted too.",
 )
+@secret_file_option
 @click.option("--port", default=8300, show_default=True, help="The native protocol port to check.")
 @click.option("--http-port", default=8500, show_default=True, help="The HTTP port to check.")
 @click.option("--dns-port", default=8600, show_default=True, help="The DNS port to check.")
 @json_option
 def doctor(
-    data_dir: Path | None, members: str | None, port: int, http_port: int, dns_port: int
+    data_dir: Path | None,
+    members: str | None,
+    secret_file: str | None,
+    port: int,
+    http_port: int,
+    dns_port: int,
 ) -> int:
     """Check this machine, a data directory and a cluster, and suggest fixes for any problems.
 
@@ -160,6 +166,10 @@ def doctor(
         registry, members = parse_connection_string(members), None
     if members is None and registry is not None:
         members = ",".join(map(str, registry.addresses))
+    if secret_file is not None:
+        members = members or SERVER_DEFAULT
+        addresses = ",".join(map(str, parse_members(members).values()))
+        registry = parse_connection_string(with_secret(addresses, secret_file))
     if members is not None:
         found += asyncio.run(check_members(parse_members(members), registry))
     else:

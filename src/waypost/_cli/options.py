@@ -88,6 +88,16 @@ def address_option(command: _F) -> _F:
     )(command)
 
 
+def secret_file_option(command: _F) -> _F:
+    """Add the ``--secret-file`` option to a command."""
+    return click.option(
+        "--secret-file",
+        type=click.Path(exists=True, dir_okay=False),
+        metavar="FILE",
+        help="Authenticate as an admin with the cluster secret in FILE.",
+    )(command)
+
+
 def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``--server``, ``--data-dir`` and ``--secret-file`` to a command.
 
@@ -104,12 +114,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
         help="Connect as an admin to the local node that uses this data directory. Not needed "
         "if you run the node yourself on port 8300.",
     )
-    @click.option(
-        "--secret-file",
-        type=click.Path(exists=True, dir_okay=False),
-        metavar="FILE",
-        help="Authenticate as an admin with the cluster secret in FILE.",
-    )
+    @secret_file_option
     @functools.wraps(command)
     def with_server(
         server: str, data_dir: Path | None, secret_file: str | None, **others: Any
@@ -117,7 +122,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
         if data_dir is not None or not is_given("server"):
             server = _by_socket(data_dir) or server
         if secret_file is not None:
-            server = _by_secret(server, secret_file)
+            server = with_secret(server, secret_file)
         click.get_current_context().params["server"] = server
         return command(server=server, **others)
 
@@ -150,7 +155,8 @@ def _by_socket(data_dir: Path | None) -> str:
         ) from None
 
 
-def _by_secret(server: str, secret_file: str) -> str:
+def with_secret(server: str, secret_file: str) -> str:
+    """Return a connection string for the addresses in ``server``, with an operator token."""
     from waypost._protocol.connection_string import connection_text, parse_connection_string
     from waypost._server.pki.cluster_secret import read_cluster_secret
     from waypost._server.pki.operator_token import operator_token

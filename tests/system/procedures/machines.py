@@ -6,7 +6,7 @@ import re
 import shlex
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -97,12 +97,12 @@ class Machines(contextlib.ExitStack):
         self.started_with[machine] = self.arguments(machine, command, "--name", machine, *more)
         self.start(machine)
 
-    def start(self, *machines: str) -> None:
-        """Start nodes with their latest command lines."""
+    def start(self, *machines: str, wrapper: Sequence[str] = ()) -> None:
+        """Start nodes with their latest command lines, optionally through another program."""
         for name in machines:
             with Path(f"{name}.log").open("wb") as log:
                 self.processes[name] = subprocess.Popen(
-                    [*self.network.at(name), *WAYPOST, *self.started_with[name]],
+                    [*self.network.at(name), *wrapper, *WAYPOST, *self.started_with[name]],
                     env=self.world.env,
                     stdin=subprocess.DEVNULL,
                     stdout=log,

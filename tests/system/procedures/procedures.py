@@ -6,22 +6,25 @@ The procedures of a scenario share one cluster. Each but the last leaves the mem
 healthy. The other remedies of the runbook are tested in ``tests/system/deploy/failures.py``.
 """
 
+import contextlib
 import os
 import re
 import shlex
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import time
 from collections.abc import Callable
+from http.client import HTTPSConnection
 from pathlib import Path
 
 from tests.cli.programs import WAYPOST, Terminal
 from tests.system.procedures.machines import Machines, commands, until
 
 Procedure = Callable[[Machines], None]
-SCENARIOS: dict[str, list[Procedure]] = {"interactive": [], "scripted": []}
+SCENARIOS: dict[str, list[Procedure]] = {"interactive": [], "scripted": [], "alerts": []}
 TESTED: set[str] = set()
 """The headings of the sections that have a procedure."""
 
@@ -202,6 +205,9 @@ def inspect_cluster(m: Machines) -> None:
     for result in (
         m.run("d", doctor, "--cluster", m.admin.removeprefix("WAYPOST="), code=None),
         m.run("a", "waypost doctor", code=None),
+        m.call(
+            "d", "doctor", "--cluster", f"b={m.hosts['b']}:8300", "--secret-file=waypost.secret"
+        ),
     ):
         states = {each["check"]: each["state"] for each in result.json["findings"]}
         assert states["token"] == states["certificate of c"] == "good", result
@@ -333,6 +339,116 @@ def rotate_secret_and_replace_under_another_name(m: Machines) -> None:
     m.require_intact("abe")
     assert "--cluster lists a, b, c" in m.log("b")
     until(lambda: "Ignoring --engine" in m.log("b"))
+
+
+# Remedies of the runbook that need a cluster of their own, because they take long
+
+
+SCENARIOS["alerts"].append(SCENARIOS["scripted"][0])
+
+
+@procedure("alerts", "WaypostEvictionPaused")
+def restore_route_of_providers(m: Machines) -> None:
+    def suspects() -> dict[str, bool]:
+        instances = m.call("a", "resolve", "orders", "--health", "any").json["instances"]
+        return {each["id"]: each["suspect"] for each in instances if each["id"] in providers}
+
+    def history() -> str:
+        return m.run("c", "waypost history --since 5m").out
+
+    def is_paused() -> list[bool]:
+        return ["EvictionPaused" in m.problems(name) for name in "abc"]
+
+    on_d, providers = [*m.network.at("d"), *WAYPOST], ("p1", "p2", "p3")
+    with contextlib.ExitStack() as stack:
+        for name in providers:
+            options = ("--id", name, "--host", m.hosts["d"], "--port", "80", "--ttl", "3")
+            stack.enter_context(
+                m.world.running("register", "orders", *options, server=m.service, command=on_d)
+            )
+        until(lambda: len(suspects()) == len(providers))
+        m.network.unplug("d")
+        until(lambda: all(is_paused()))
+        assert re.search(r"at most \d+ more seconds", m.run("b", "waypost status", code=5).out)
+        until(lambda: history().count("eviction is paused") >= len(providers))
+        until(lambda: suspects() == dict.fromkeys(providers, True))
+
+        m.network.plug("d")
+        until(lambda: not any(is_paused()))
+        until(lambda: suspects() == dict.fromkeys(providers, False))
+        assert '"down"' not in history()
+
+        m.network.unplug("d")  # This time, the machine is gone for good.
+        until(lambda: all(is_paused()) and suspects() == dict.fromkeys(providers, True))
+    for name in providers:
+        assert m.call("b", "deregister", "orders", name).code == 0
+    until(lambda: not any(is_paused()))
+    assert not suspects()
+    m.network.plug("d")
+
+
+@procedure("alerts", "WaypostCredentialEnding")
+def replace_certificate(m: Machines) -> None:
+    def issue(name: str, days: int) -> None:
+        command = (
+            f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days {days} "
+            f"-keyout {name}.key -out {name}.crt -subj /CN={name} "
+            f"-addext subjectAltName=IP:{m.hosts['c']}"
+        )
+        subprocess.run(command.split(), check=True, capture_output=True)
+
+    def presents(name: str) -> bool:
+        url = f"https://{m.hosts['c']}:8501/readyz"
+        command = ["curl", "-so", os.devnull, "--noproxy", "*", "--cacert", f"{name}.crt", url]
+        return subprocess.run(command, check=False).returncode == 0
+
+    issue("old", 2)
+    issue("new", 90)
+    for suffix in ("crt", "key"):
+        shutil.copy(f"old.{suffix}", f"tls.{suffix}")
+    m.kill("c")
+    m.started_with["c"] += ["--tls-cert", "tls.crt", "--tls-key", "tls.key"]
+    m.start("c")
+    m.until_healthy()
+    until(lambda: "--tls-cert" in m.run("c", "waypost status", code=None).out)
+
+    shutil.copy("new.crt", "tls.crt")
+    until(lambda: "does not match" in m.run("c", "waypost status", code=None).out)
+    assert presents("old")
+    shutil.copy("new.key", "tls.key")
+    until(lambda: "CredentialEnding" not in m.problems("c"))
+    assert presents("new")
+    m.require_intact()
+
+
+@procedure("alerts", "WaypostFewFilesLeft")
+def raise_file_limit(m: Machines) -> None:
+    def restart_with(limit: int) -> None:
+        m.kill("b")
+        m.start("b", wrapper=("prlimit", f"--nofile={limit}"))
+        m.until_healthy()
+
+    def connect_clients(stack: contextlib.ExitStack) -> None:
+        """Open connections with a token, because a node keeps only a few anonymous ones."""
+        token, host = m.admin.removeprefix("WAYPOST=").partition("@")[0], m.hosts["b"]
+        tls = ssl.create_default_context(cadata=m.run("a", "waypost ca").out)
+        for _ in range(300):
+            client = HTTPSConnection(host, 8501, context=tls)
+            stack.callback(client.close)
+            client.request("GET", "/v1/status/leader", headers={"X-Consul-Token": token})
+            assert client.getresponse().status == 200
+
+    restart_with(400)
+    with contextlib.ExitStack() as clients:
+        connect_clients(clients)
+        assert "FewFilesLeft" in m.problems("b")
+        assert "waypost_connections " in curl(m, "-fsS", f"https://{m.hosts['b']}:8501/metrics")
+
+    restart_with(4_000)
+    with contextlib.ExitStack() as clients:
+        connect_clients(clients)
+        assert "FewFilesLeft" not in m.problems("b")
+        m.require_intact()
 
 
 def main(scenario: str, directory: str) -> None:

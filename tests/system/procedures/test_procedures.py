@@ -27,7 +27,10 @@ ELSEWHERE = {
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    "scenario",
+    [pytest.param(name, marks=[pytest.mark.prove] * (name == "alerts")) for name in SCENARIOS],
+)
 def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> None:
     done = enter("tests.system.procedures.procedures", [scenario, str(tmp_path)])
     print(done.stdout)
