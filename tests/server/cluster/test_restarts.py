@@ -72,7 +72,11 @@ async def test_member_that_has_not_caught_up_reports_no_problems_of_its_catalog(
 
 
 @pytest.mark.parametrize(
-    ("engine", "has_new_leader"), [("raft", False), ("raft", True), ("paxos", True)]
+    ("engine", "has_new_leader"),
+    [
+        ("raft", False),
+        *(pytest.param(each, True, marks=pytest.mark.prove) for each in ("raft", "paxos")),
+    ],
 )
 async def test_member_with_an_old_disk_image_recovers(
     engine: str, has_new_leader: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -14,6 +14,7 @@ SYNC_S = 0.4
 """The duration of a slow sync. The core abandons a transfer in less than half of this time."""
 
 
+@pytest.mark.prove
 async def test_transfer_waits_for_the_slow_disk_of_the_next_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
