@@ -1,3 +1,8 @@
+from typing import SupportsIndex
+
+from hypothesis import given
+from hypothesis import strategies as st
+
 from waypost._server.catalog.state import Touched
 from waypost._server.registry.reads.key_waits import KeyWaits
 
@@ -89,3 +94,34 @@ def test_a_catalog_that_was_replaced_wakes_everybody() -> None:
     waits.wake_all()
 
     assert (key.times, prefix.times, holders.times) == (1, 1, 1)
+
+
+@given(st.sets(st.text("ab", max_size=3)), st.sets(st.text("ab", max_size=4)))
+def test_change_wakes_exactly_the_prefixes_of_its_keys(prefixes: set[str], keys: set[str]) -> None:
+    waits, woken = KeyWaits(), {prefix: Woken() for prefix in prefixes}
+    for prefix, wake in woken.items():
+        waits.on_prefix(prefix, wake)
+
+    waits.publish(touched(*keys))
+
+    for prefix, wake in woken.items():
+        assert wake.times == any(key.startswith(prefix) for key in keys)
+
+
+def test_lookups_do_not_grow_with_keys_times_prefix_lengths() -> None:
+    slices: list[object] = []
+
+    class Key(str):
+        __slots__ = ()
+
+        def __getitem__(self, index: SupportsIndex | slice) -> str:
+            slices.append(index)
+            return super().__getitem__(index)
+
+    waits = KeyWaits()
+    for length in range(50):
+        waits.on_prefix("a" * length, Woken())
+
+    waits.publish(touched(*(Key(f"{number:050}") for number in range(50))))
+
+    assert len(slices) <= 100

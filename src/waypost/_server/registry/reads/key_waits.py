@@ -1,13 +1,15 @@
 """Wake the requests that are waiting for changes to keys, prefixes, lock sessions or events.
 
 A change wakes only the requests that it affects. Prefixes are indexed by length, so each changed
-key needs one lookup per distinct prefix length.
+key needs one lookup per distinct prefix length. If there are fewer prefixes than such lookups, each
+prefix is searched for in the changed keys instead.
 
 Invariant: An affected request is woken after the entry has been applied to the catalog. A wake-up
 is only a hint, so the request must read the catalog itself.
 """
 
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -50,19 +52,29 @@ class KeyWaits:
     def publish(self, touched: Touched) -> None:
         """Wake the requests that are affected by an entry's changes."""
         due: dict[Wake, None] = {}
-        if self._by_key or self._by_prefix:
-            lengths = list(self._lengths)
+        if self._by_key:
             for key in touched.keys:
                 due.update(self._by_key.get(key, ()))
-                for length in lengths:
-                    if length <= len(key):
-                        due.update(self._by_prefix.get(key[:length], ()))
+        for prefix in self._watched_prefixes_of(touched.keys):
+            due.update(self._by_prefix[prefix])
         if touched.lock_sessions:
             due.update(self._by_topic.get(_LOCK_SESSIONS, ()))
         if touched.events:
             due.update(self._by_topic.get(_EVENTS, ()))
         for wake in due:
             wake()
+
+    def _watched_prefixes_of(self, keys: Collection[str]) -> list[str]:
+        """Return each watched prefix that covers one of the keys, using the fewest lookups."""
+        if len(keys) * len(self._lengths) <= len(self._by_prefix):
+            prefixes = {key[:length]: None for length in self._lengths for key in keys}
+            return [prefix for prefix in prefixes if prefix in self._by_prefix]
+        ordered = sorted(keys)
+        return [
+            prefix
+            for prefix in self._by_prefix
+            if (at := bisect_left(ordered, prefix)) < len(keys) and ordered[at].startswith(prefix)
+        ]
 
     def wake_all(self) -> None:
         """Wake all requests after the catalog has been replaced."""
