@@ -97,9 +97,9 @@ async def count_requests(target: int, path: str) -> int:
 async def measure(pid: int, address: tuple[str, int], target: int) -> None:
     client = await Client().open(address)
     idle_mb = rss_mb(pid)
-    for start in range(0, COUNT, 500):
+    for start in range(0, COUNT, 250):
         commands: list[Command] = []
-        for number in range(start, start + 500):
+        for number in range(start, start + 250):
             name, at = f"i-{number}", f"http://127.0.0.1:{target}/{number}"
             check = Check("http", kind="http", target=at, interval_ms=INTERVAL_MS)
             commands.append(Register(Instance("bench", name, "127.0.0.1", target)))

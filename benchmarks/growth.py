@@ -31,7 +31,7 @@ def main() -> None:
             print(f"Registering {size:,} instances …", flush=True)
             with _api_clients(registry) as clients:
                 commands = contents(size)
-                while some := list(islice(commands, 2_000)):
+                while some := list(islice(commands, 500)):
                     clients.native(wire.WRITE, some)
         print(f"\n{f'slow first calls at {SIZES[-1]:,} instances':72}   time blocks others")
         with _api_clients(registries[-1]) as clients:

@@ -59,9 +59,17 @@ def test_oversized_batch_is_split_into_several_frames() -> None:
     assert [len(batch.tags) for batch in batches] == [3, 1]
     assert all(len(batch.body) <= REQUEST_BYTES_MAX for batch in batches)
 
-    put(made, 5000)
+    put(made, COMMANDS_PER_WRITE_MAX + 5)
     sizes = [len(batch.tags) for batch in made.take()]
-    assert sizes == [COMMANDS_PER_WRITE_MAX, 5000 - COMMANDS_PER_WRITE_MAX]
+    assert sizes == [COMMANDS_PER_WRITE_MAX, 5]
+
+
+def test_batch_is_limited_by_the_cost_of_its_commands() -> None:
+    made = writes()
+    for tag in range(3):
+        made.put(b"\xc0", tag, COMMANDS_PER_WRITE_MAX // 2)
+
+    assert [batch.tags for batch in made.take()] == [[0, 1], [2]]
 
 
 def test_while_the_window_is_full_what_comes_waits_and_then_travels_together() -> None:

@@ -19,7 +19,7 @@ from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection, error_of
 from waypost._protocol import wire
-from waypost._protocol.commands import ClientCommand, Outcome
+from waypost._protocol.commands import ClientCommand, Outcome, cost_of
 from waypost._protocol.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import (
     Invalid,
@@ -77,7 +77,7 @@ class WriteWindow(Generic[_T]):
 
     def __init__(self, next_id: Callable[[], int]) -> None:
         self._next_id = next_id
-        self._waiting: list[tuple[bytes, _T]] = []
+        self._waiting: list[tuple[bytes, _T, int]] = []
         self._in_flight: dict[int, WriteBatch[_T]] = {}
         self._made = 0
 
@@ -94,11 +94,11 @@ class WriteWindow(Generic[_T]):
     def tags(self) -> list[_T]:
         """The tags of all unacknowledged commands, both sent and queued."""
         sent = [tag for batch in self._in_flight.values() for tag in batch.tags]
-        return sent + [tag for _, tag in self._waiting]
+        return sent + [tag for _, tag, _ in self._waiting]
 
-    def put(self, command: bytes, tag: _T) -> None:
-        """Queue an encoded command."""
-        self._waiting.append((command, tag))
+    def put(self, command: bytes, tag: _T, cost: int = 1) -> None:
+        """Queue an encoded command, with the result of ``cost_of`` for it."""
+        self._waiting.append((command, tag, cost))
 
     def find(self, batch_id: int) -> WriteBatch[_T] | None:
         """Return the unacknowledged batch with this id, or None."""
@@ -110,8 +110,8 @@ class WriteWindow(Generic[_T]):
         waiting, at = self._waiting, 0
         while at < len(waiting) and self._has_room():
             end = _end_of_batch(waiting, at)
-            body = wire.encode([msgspec.Raw(command) for command, _ in waiting[at:end]])
-            tags = [tag for _, tag in waiting[at:end]]
+            body = wire.encode([msgspec.Raw(command) for command, _, _ in waiting[at:end]])
+            tags = [tag for _, tag, _ in waiting[at:end]]
             batch = WriteBatch(self._made, self._next_id(), body, tags)
             self._made += 1
             self._in_flight[batch.id] = batch
@@ -138,15 +138,14 @@ class WriteWindow(Generic[_T]):
         return self._made - oldest.number < WRITES_PER_CLIENT
 
 
-def _end_of_batch(waiting: list[tuple[bytes, _T]], start: int) -> int:
-    size = _HEAD_BYTES
-    end = start
-    while end < min(len(waiting), start + COMMANDS_PER_WRITE_MAX):
+def _end_of_batch(waiting: list[tuple[bytes, _T, int]], start: int) -> int:
+    size, cost = _HEAD_BYTES, 0
+    for end in range(start, len(waiting)):
         size += len(waiting[end][0])
-        if size > REQUEST_BYTES_MAX and end > start:
-            break
-        end += 1
-    return end
+        cost += waiting[end][2]
+        if (size > REQUEST_BYTES_MAX or cost > COMMANDS_PER_WRITE_MAX) and end > start:
+            return end
+    return len(waiting)
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):
@@ -180,7 +179,7 @@ class WriteSender:
     def enqueue(self, command: ClientCommand) -> "asyncio.Future[Written]":
         """Queue a command for the next batch, and return a future for its outcome."""
         future: asyncio.Future[Written] = self._loop.create_future()
-        self._window.put(wire.encode(command), future)
+        self._window.put(wire.encode(command), future, cost_of(command))
         self._flush_soon()
         return future
 

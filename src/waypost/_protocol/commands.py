@@ -657,6 +657,13 @@ def commands_of(part: Part) -> list[Command]:
     return part if isinstance(part, list) else _part_decoder.decode(part)
 
 
+def cost_of(command: Command) -> int:
+    """Return how much a command counts toward ``COMMANDS_PER_WRITE_MAX``."""
+    if type(command) is RegisterChecked:
+        return 1 + len(command.checks)
+    return 2 if type(command) is PutCheck else 1
+
+
 def decode_batch(payload: bytes | memoryview) -> LogBatch:
     """Decode a payload built by ``encode_batch``, but leave the commands of each write encoded."""
     return _batch_decoder.decode(payload)

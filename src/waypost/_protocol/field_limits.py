@@ -6,13 +6,14 @@ Other rules, such as the syntax of a name, are checked by the code that knows th
 """
 
 from collections.abc import Mapping, Sized
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
 from waypost.errors import Invalid
 from waypost.model import Instance, Query, _limits, validate_instance, validate_query
-from waypost.model._limits import ITEMS_MAX, NUMBER_MAX, STRING_CHARS_MAX
+from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING_CHARS_MAX
 
 _LENGTHS: Final = {
     "external": _limits.NOTES_CHARS_MAX,
@@ -46,6 +47,32 @@ def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
     for name in value.__struct_fields__:
         if field := getattr(value, name):
             _validate(field, prefix, name, _LENGTHS)
+
+
+def validate_json_size(body: bytes) -> None:
+    """Raise ``Invalid`` if a JSON body has too many values to be decoded in one step."""
+    if len(body) <= JSON_VALUES_MAX:
+        return
+    # Each value follows a comma or an opening bracket that is outside of all strings. A value has
+    # at most four quotes, including those of its key.
+    quotes_max = 4 * JSON_VALUES_MAX
+    parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', quotes_max + 1)
+    if len(parts) > quotes_max or sum(map(b"".join(parts[::2]).count, b",[{")) > JSON_VALUES_MAX:
+        field = _largest_field(body)
+        raise Invalid(
+            f"The request has more than {JSON_VALUES_MAX} JSON values. Shorten {field!r}.",
+            field=field,
+        )
+
+
+def _largest_field(body: bytes) -> str:
+    """Return the field that fills most of a JSON object, or "body" if none is found quickly."""
+    if len(body) <= _limits.BODY_BYTES_MAX:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            for name, value in msgspec.json.decode(body, type=dict[str, msgspec.Raw]).items():
+                if 2 * len(value) > len(body):
+                    return name[:80]
+    return "body"
 
 
 def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) -> None:

@@ -309,10 +309,15 @@ def validate_check(check: Check, scripts_on: NodeName = "") -> None:
         )
 
 
+def validate_check_count(count: int) -> None:
+    """Raise ``Invalid`` if one instance or node cannot have this many checks."""
+    if count > CHECKS_PER_OWNER_MAX:
+        raise _invalid("checks", f"{count} entries", CHECKS_PER_OWNER_MAX)
+
+
 def validate_checks(checks: Sequence[Check]) -> None:
     """Raise ``Invalid`` if there are too many checks, duplicate ids or invalid checks."""
-    if len(checks) > CHECKS_PER_OWNER_MAX:
-        raise _invalid("checks", f"{len(checks)} entries", CHECKS_PER_OWNER_MAX)
+    validate_check_count(len(checks))
     known: set[str] = set()
     for check in checks:
         validate_check(check)

@@ -548,17 +548,16 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
 
 
 def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
-    size = 0
-    for key, value in meta.items():
-        if key not in valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
-            _validate_meta_key(key)
-        size += len(key) + len(value)
+    size = sum(map(len, meta)) + sum(map(len, meta.values()))
     if size > NACOS_META_CHARS_MAX:
         raise Invalid(
             f"The metadata has {size} characters in total, but the limit is "
             f"{NACOS_META_CHARS_MAX}. Store the data elsewhere and register only its address.",
             field="meta",
         )
+    for key in meta:
+        if key not in valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
+            _validate_meta_key(key)
 
 
 def _validate_meta_key(key: str) -> None:

@@ -176,9 +176,9 @@ VALUE_BYTES_MAX: Final = 512 * 1024
 OPERATIONS_MAX: Final = 128
 """The maximum number of operations in a transaction. Consul has the same limit."""
 TREE_KEYS_MAX: Final = 10_000
-"""The maximum number of keys that the prefix operations of one transaction may cover together.
+"""The maximum number of keys that the prefix operations of one write may cover together.
 
-A transaction cannot be split into time slices, and this many keys take about 40 ms.
+A write cannot be split into time slices, and this many keys take about 40 ms.
 """
 LOCK_SESSION_CHARS_MAX: Final = 2_048
 """The maximum combined length of a lock session's name, node and check ids.
@@ -213,10 +213,10 @@ REQUEST_BYTES_MAX: Final = 1 << 20
 
 The limit bounds the memory that the node needs to buffer input from one connection.
 """
-COMMANDS_PER_WRITE_MAX: Final = 4096
-"""The maximum number of commands per write.
+COMMANDS_PER_WRITE_MAX: Final = 1_024
+"""The maximum number of commands per write. Each check that it defines counts as one more.
 
-Applying a write blocks the node's event loop, so a larger write would delay other clients.
+A write cannot be split into time slices, and this many commands take 10 to 40 ms to apply.
 """
 SESSION_CHARS_MAX: Final = 64
 """The maximum length of a session id.
@@ -252,6 +252,17 @@ BODY_BYTES_MAX: Final = 1 << 20
 """The default size limit for request bodies.
 
 The default ``client_max_body_size`` in nginx has the same value.
+"""
+EUREKA_BODY_BYTES_MAX: Final = 128 << 10
+"""The size limit for a Eureka registration, whose XML is slow to parse.
+
+Real registrations have about 2 KiB, and the largest allowed metadata adds less than 50 KiB.
+"""
+JSON_VALUES_MAX: Final = 50_000
+"""The maximum number of values in a JSON body, including those in nested lists and objects.
+
+A body is decoded in one step, and this many values take 20 to 40 ms. The limit leaves 25 values for
+each instance of the largest batch.
 """
 HEADER_FIELDS_MAX: Final = 128
 """The maximum number of headers in a request. Apache, Envoy and HAProxy allow about 100."""

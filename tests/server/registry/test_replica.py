@@ -21,6 +21,7 @@ from waypost._server.catalog.transactions import decode_transacted
 from waypost._server.registry.writes.replica import BATCH_BYTES_MAX, Replica
 from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import Instance
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 
 def register(n: int) -> list[Command]:
@@ -164,3 +165,16 @@ def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
     request_ids = [t for t, _, _ in owner.responses] + [t for t, _ in owner.errors]
     assert sorted(request_ids) == list(range(1, offered + 1))
     assert replica.waiting_commands == replica.waiting_bytes == 0
+
+
+def test_entry_holds_only_as_many_commands_as_one_write() -> None:
+    replica, owner = Replica(Catalog()), RecordingOwner()
+    for request_id, share in enumerate((0.5, 0.5, 0.5, 2, 0.5)):
+        commands = register(1) * int(share * COMMANDS_PER_WRITE_MAX)
+        replica.offer(encode_part(commands), commands, owner, request_id)
+
+    while replica.has_open_batch:
+        batch_id, payload = replica.seal(0)
+        replica.committed(batch_id, payload, batch_id)
+
+    assert [revision for _, revision, _ in owner.responses] == [1, 1, 2, 3, 4]

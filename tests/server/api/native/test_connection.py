@@ -240,10 +240,12 @@ async def test_read_queued_behind_writes_sees_their_results(world: World) -> Non
     await until(lambda: world.node.replica.waiting_commands == writes)
     world.gate.release()
 
-    for n in range(writes):
-        await peer.receive(wire.OUTCOMES, n + 10)
-    resolved = wire.decode_resolved(await peer.receive(wire.RESOLVED, 9))
-    assert resolved.records == [world.record("orders", "o-1")]
+    completed = 0
+    while (frame := await peer.frame())[0] == wire.OUTCOMES:
+        completed += 1
+    (record,) = wire.decode_resolved(frame[2]).records
+    assert completed
+    assert record.instance.version == str(completed - 1)
 
 
 async def test_many_watches_of_a_client_that_does_not_read_wait_for_one_another(

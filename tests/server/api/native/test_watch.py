@@ -36,7 +36,8 @@ async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
     peer = await world.connect()
     count = 2 * wire.RECORDS_PER_SNAPSHOT_MAX + 1
     instances = [Instance("orders", f"o-{n}", "10.0.0.1", 8080) for n in range(count)]
-    await peer.write(*map(Register, instances))
+    for at in range(0, count, 1_000):
+        await peer.write(*map(Register, instances[at : at + 1_000]))
 
     watching = await watch(peer)
 

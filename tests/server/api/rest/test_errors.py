@@ -218,7 +218,7 @@ async def test_a_wrong_last_event_id_is_named(world: World) -> None:
         (b'{"host":"\\ud800","port":1}', "body"),
         (b'{"host":"h","port":NaN}', "body"),
         (b"[" * 100_000, "body"),
-        (b'{"host":"h","port":1,"meta":' + b'{"a":' * 100_000, "meta[...]"),
+        (b'{"host":"h","port":1,"meta":' + b'{"a":' * 40_000, "meta[...]"),
         (b"{}", "host"),
         (b'{"host":"h"}', "port"),
         (b'{"host":"h","port":"1"}', "port"),

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import structs
 
 from waypost._protocol.durations import format_duration, parse_go_duration
+from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
     FRAMING,
     INTERVAL_MS_DEFAULT,
@@ -88,6 +89,7 @@ def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed"
     """Decode a JSON body into ``form``, or raise a 400 error that starts with ``prefix``."""
     if not content.strip():
         raise ConsulError(400, f"{prefix}: EOF")
+    validate_json_size(content)
     try:
         raw = msgspec.json.decode(content)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

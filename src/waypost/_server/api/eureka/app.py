@@ -58,7 +58,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Health, InstanceId, ServiceName
-from waypost.model._limits import BODY_BYTES_MAX
+from waypost.model._limits import EUREKA_BODY_BYTES_MAX
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
 _LATEST: Final = Resolve("", consistency="linearizable")
@@ -304,7 +304,7 @@ async def _sent(request: Request, body: list[bytes]) -> AsgiResponse:
 
 
 async def _body(request: Request) -> bytes:
-    body = await read_body(request)
+    body = await read_body(request, EUREKA_BODY_BYTES_MAX)
     encoding = request.headers.get("content-encoding", "identity").lower()
     if encoding == "identity":
         return body
@@ -316,12 +316,13 @@ async def _body(request: Request) -> bytes:
         )
     unpacker = zlib.decompressobj(GZIP)
     try:
-        body = unpacker.decompress(body, BODY_BYTES_MAX)
+        body = unpacker.decompress(body, EUREKA_BODY_BYTES_MAX)
     except zlib.error as error:
         raise Invalid(f"The body is not valid gzip: {error}", field="body") from None
     if unpacker.unconsumed_tail:
         raise BodyTooLarge(
-            f"The decompressed body exceeds the limit of {BODY_BYTES_MAX} bytes.", field="body"
+            f"The decompressed body exceeds the limit of {EUREKA_BODY_BYTES_MAX} bytes.",
+            field="body",
         )
     if not unpacker.eof:
         raise Invalid("The gzip body is truncated.", field="body")

@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.name_caches import name_cache
 from waypost._server.catalog.permissions import NEEDS_TOKEN
 from waypost._server.interop import protobuf
@@ -203,6 +204,7 @@ class Header(msgspec.Struct, frozen=True, gc=False):
     """The login token, or an empty string."""
 
     def read(self, body: bytes) -> Message:
+        validate_json_size(body)
         try:
             return msgspec.json.decode(body, type=self.kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

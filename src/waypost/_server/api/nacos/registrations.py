@@ -30,6 +30,7 @@ from waypost._server.interop.nacos.instances import (
 )
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.auth.principals import require
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
@@ -131,12 +132,12 @@ class Registrations:
                 "Register the others individually.",
                 field="instances",
             )
-        retained = {instance_of(name, host, name.hashed).id for host in hosts}
+        retained = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
         if hosts and not self._service_of(name):
             await self.register(name, hosts[0], session, "")
         service, catalog = self._service_of(name) or name.plain, self._node.catalog
         commands: list[Command] = []
-        for host in hosts:
+        async for host in cooperatively(hosts):
             commands += _commands(name, host, service, self.find(name, host), session)
         opened = catalog.sessions.find(session)
         held = [] if opened is None else [record.instance for record in catalog.held(opened)]

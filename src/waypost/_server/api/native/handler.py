@@ -38,6 +38,7 @@ from waypost._protocol.commands import (
     RegisterChecked,
     ReportCheck,
     SetHealth,
+    cost_of,
     encode_part,
 )
 from waypost._protocol.diagnostics import encode_history
@@ -311,10 +312,12 @@ class RequestHandler:
 
         Return True if at least one command is not a deregistration.
         """
-        if not 0 < len(commands) <= COMMANDS_PER_WRITE_MAX:
+        cost = sum(map(cost_of, commands))
+        # The error for a single command names the field that is too large.
+        if not commands or (cost > COMMANDS_PER_WRITE_MAX and len(commands) > 1):
             raise Invalid(
-                f"The write has {len(commands)} commands. Send 1 to {COMMANDS_PER_WRITE_MAX} "
-                "commands per frame.",
+                f"The write has {cost} commands and check definitions. Send 1 to "
+                f"{COMMANDS_PER_WRITE_MAX} per frame.",
                 field="commands",
             )
         is_registering, catalog = False, self._node.catalog

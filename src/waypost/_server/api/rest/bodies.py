@@ -15,6 +15,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType, inspect
 
 from waypost._protocol.agents.descriptions import as_meta
+from waypost._protocol.field_limits import validate_json_size
 from waypost._protocol.health_checks import (
     INTERVAL_MS_DEFAULT,
     Check,
@@ -22,12 +23,14 @@ from waypost._protocol.health_checks import (
     CheckState,
     CheckStatus,
     OpenKind,
+    validate_check_count,
     validate_checks,
 )
 from waypost._protocol.json_views import InstanceView
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.errors import Problem
 from waypost._server.catalog.instances import ASSIGNED_MAX
+from waypost._server.registry.chunking import Steps
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model import (
     TTL_MS_DEFAULT,
@@ -77,7 +80,7 @@ _PLACES: Final = re.compile(r"\[(\d+)\]|([^.\[\]]+)")
 BATCH_ITEMS_MAX: Final = 1000
 """The maximum number of items per batch.
 
-A batch is validated and proposed without yielding to the event loop, so its size must be bounded.
+Each item needs a task until it has been applied, so the limit bounds the memory of a request.
 """
 DRAIN_S_DEFAULT: Final = 10.0
 """The default time that a drain waits for watchers to acknowledge the change.
@@ -406,6 +409,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """Return the validated checks, or None if the registration does not specify any."""
         if self.checks is None:
             return None
+        validate_check_count(len(self.checks))
         own = tuple(check.own() for check in self.checks)
         validate_checks(own)
         return own
@@ -557,7 +561,7 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     items: Annotated[list[BatchItem], Meta(extra_json_schema={"maxItems": BATCH_ITEMS_MAX})]
 
-    def check(self) -> None:
+    def check(self) -> Steps[None]:
         """Raise ``Invalid`` if the batch is too large or an item is invalid."""
         if len(self.items) > BATCH_ITEMS_MAX:
             raise Invalid(
@@ -566,6 +570,7 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
                 field="items",
             )
         for position, item in enumerate(self.items):
+            yield
             try:
                 item.check()
             except Invalid as error:
@@ -689,6 +694,7 @@ def check_incarnation(incarnation: int) -> None:
 
 def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
     """Decode a JSON body as ``kind``. Raise ``Invalid`` with the offending field on failure."""
+    validate_json_size(body)
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:

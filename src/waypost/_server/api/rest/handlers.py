@@ -5,8 +5,8 @@ the result. ``app`` converts the errors they raise to problem documents.
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterable
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 from starlette.responses import Response
@@ -52,7 +52,7 @@ from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition, family
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL
-from waypost._server.registry.chunking import cooperatively, is_large, json_array
+from waypost._server.registry.chunking import cooperatively, in_slices, is_large, json_array, pause
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
@@ -81,6 +81,9 @@ CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
 
 
 # Writes
+
+_STARTED_AT_ONCE: Final = 100
+"""The number of batch items and their checks to propose in one step, which takes about 5 ms."""
 
 
 async def register(call: Call, body: Registration) -> Response:
@@ -139,12 +142,22 @@ async def deregister(call: Call, body: None) -> Response:  # noqa: ARG001
 async def batch(call: Call, body: Batch) -> Response:
     """Apply a batch of changes.
 
-    All items are proposed in the same event loop iteration, so they share one log entry.
+    The items are proposed in order. Those that start in the same event loop iteration usually
+    share one log entry.
     """
-    body.check()
-    results = await asyncio.gather(*(_result(_perform(call, item)) for item in body.items))
+    await in_slices(body.check())
+    tasks, started = list[asyncio.Task[BatchResult]](), 0
+    async with asyncio.TaskGroup() as group:
+        for item in body.items:
+            if started >= _STARTED_AT_ONCE:
+                started = 0
+                await asyncio.sleep(0)  # Let the tasks run, so that ``pause`` sees their cost.
+                await pause()
+            tasks.append(group.create_task(_result(call, item)))
+            started += 1 + (len(item.checks or ()) if isinstance(item, RegisterItem) else 0)
+    results = [task.result() for task in tasks]
     revision = max((r.revision for r in results if isinstance(r.revision, int)), default=0)
-    return json_response(BatchReport(revision or call.reads.revision, list(results)))
+    return json_response(BatchReport(revision or call.reads.revision, results))
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
@@ -171,9 +184,9 @@ async def _perform(call: Call, item: BatchItem) -> BatchResult:
     return BatchResult(200, revision)
 
 
-async def _result(work: Coroutine[Any, Any, BatchResult]) -> BatchResult:
+async def _result(call: Call, item: BatchItem) -> BatchResult:
     try:
-        return await work
+        return await _perform(call, item)
     except WaypostError as error:
         problem = problem_of(error)
         return BatchResult(problem.status, error=problem)

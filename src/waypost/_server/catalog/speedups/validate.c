@@ -17,7 +17,7 @@ enum {
     WHY_CHARS_MAX = 512,
     WEIGHT_MAX = 65535,
     PORT_MAX = 65535,
-    COMMANDS_PER_WRITE_MAX = 4096,
+    COMMANDS_PER_WRITE_MAX = 1024,
 };
 
 /* Mirrors `REQUESTED_MAX` in catalog/instances.py. */

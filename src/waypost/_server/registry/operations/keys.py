@@ -9,8 +9,11 @@ opened it. Other nodes forward renewals to that node, and take over the session 
 
 import secrets
 import uuid
+from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from typing import assert_never
+from itertools import chain
+from os.path import commonprefix
+from typing import Final, assert_never
 
 from waypost._protocol.commands import (
     Attach,
@@ -44,10 +47,11 @@ from waypost._server.catalog.lock_sessions import (
     unknown_lock_session,
 )
 from waypost._server.catalog.permissions import lock_session_id_of
-from waypost._server.catalog.tables.keys import PAIR_BYTES
+from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.lock_sessions import ALIVE, LockSession, bound_check
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import PRINCIPAL, require
+from waypost._server.registry.chunking import pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
 from waypost._server.registry.reads.catalog_reader import nearest_check
@@ -64,6 +68,12 @@ from waypost.model._limits import (
     TREE_KEYS_MAX,
     VALUE_BYTES_MAX,
 )
+
+_DROPS_MAX: Final = 128
+"""The maximum number of commands in one write of a large deletion.
+
+This many keys of the maximum size fit in a log entry.
+"""
 
 
 class Full(Rejected):
@@ -87,8 +97,21 @@ class KeyOperations:
         return await self._done(command)
 
     async def drop(self, command: DropKey) -> tuple[Revision, bool]:
-        """Delete a key or prefix. Return the revision and whether the conditions were met."""
+        """Delete a key or prefix. Return the revision and whether the conditions were met.
+
+        A prefix with more than ``TREE_KEYS_MAX`` keys is deleted by several writes, in key order.
+        """
         _validate_key(command.key, may_be_empty=command.is_prefix)
+        if command.is_prefix:
+            require(command)
+            chunks = self._node.catalog.keys.chunks_under(command.key)
+            pairs = list(chain.from_iterable(chunks))
+            while len(pairs) > TREE_KEYS_MAX:
+                drops, count = _first_drops(pairs)
+                for outcome in (await self._write(drops)).outcomes:
+                    unwrap(outcome)
+                del pairs[:count]
+                await pause()
         return await self._done(command)
 
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
@@ -305,6 +328,25 @@ class KeyOperations:
                 f"The key-value store is full ({size >> 10} of {limit >> 10} KiB used). Delete "
                 "some keys, or restart every node with a larger --keys-max."
             )
+
+
+def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
+    """Return one write that deletes the first of the sorted pairs, and how many it deletes.
+
+    Each command deletes the shortest prefix of a key that does not cover the first remaining key.
+    """
+    remaining = pairs[TREE_KEYS_MAX].key
+    drops, at = list[Command](), 0
+    while at < TREE_KEYS_MAX and len(drops) < _DROPS_MAX:
+        key = pairs[at].key
+        if remaining.startswith(key):
+            drops.append(DropKey(key))
+            at += 1
+        else:
+            prefix = key[: len(commonprefix((key, remaining))) + 1]  # noqa: RUF071 - not paths
+            drops.append(DropKey(prefix, is_prefix=True))
+            at = bisect_right(pairs, prefix, at, key=lambda pair: pair.key[: len(prefix)])
+    return drops, at
 
 
 def _new_lock_session_id() -> str:

@@ -16,12 +16,14 @@ from operator import itemgetter
 from typing import Final, Protocol
 
 from waypost._protocol.commands import (
+    ActFor,
     Command,
     LogBatch,
     Origin,
     Outcome,
     Part,
     Transact,
+    cost_of,
     decode_batch,
     encode_batch,
 )
@@ -29,6 +31,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.errors import WaypostError
 from waypost.model import Revision
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 BATCH_BYTES_MAX: Final = 1 << 20
 """The size limit of a log entry, which bounds the time to replicate and apply one entry.
@@ -162,12 +165,12 @@ class Replica:
     def seal(self, stamp_ms: int, wall_ms: int = 0) -> tuple[int, bytes]:
         """Close the open batch, and return its id and the payload of its log entry.
 
-        ``stamp_ms`` is cluster time, and ``wall_ms`` is Unix time. Writes that exceed the entry
-        size limit or follow a transaction stay in the open batch.
+        ``stamp_ms`` is cluster time, and ``wall_ms`` is Unix time. Writes that exceed the limits
+        of an entry or follow a transaction stay in the open batch.
         """
         batch = self._open
         assert batch.items, "the open batch must not be empty"
-        self._open = batch.cut(BATCH_BYTES_MAX, _up_to_a_transaction(batch.commands))
+        self._open = batch.cut(BATCH_BYTES_MAX, _writes_in_next_entry(batch.items))
         self._last_batch_id += 1
         encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
         parts: Sequence[Part] = encoded
@@ -234,13 +237,24 @@ class Replica:
         assert self.waiting_bytes >= 0
 
 
-def _up_to_a_transaction(parts: list[Commands]) -> int | None:
-    """Return the number of writes up to and including the first transaction, or None.
+def _writes_in_next_entry(items: list[Item]) -> int:
+    """Return how many of the queued writes may share the next log entry.
+
+    An entry is applied in one step, so its writes may together have only as many commands as one
+    write. Writes that the compiled extension applies are much faster, and do not count.
 
     A transaction must be the last write in its log entry. A transaction returns the revisions of
     the keys that it set, and clients use those revisions for compare-and-set. All writes in an
     entry share one revision. If a later write in the entry changed the same key, a compare-and-set
     would not detect that change.
     """
-    kinds = [type(part[-1]) if part else None for part in parts]
-    return kinds.index(Transact) + 1 if Transact in kinds else None
+    cost = 0
+    for count, commands in enumerate(map(itemgetter(1), items)):
+        if type(commands) is list and commands:
+            # The ``ActFor`` of an authenticated write only names its sender.
+            cost += sum(map(cost_of, commands)) - (type(commands[0]) is ActFor)
+            if cost > COMMANDS_PER_WRITE_MAX and count:
+                return count
+            if type(commands[-1]) is Transact:
+                return count + 1
+    return len(items)
