@@ -167,15 +167,17 @@ class Log:
         del self._entries[: snap.index - self.base]
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         del self.faulty[: bisect_right(self.faulty, snap.index)]
+        # If the Seal was unreadable in this log, only the snapshot shows that the epoch has ended.
+        if snap.kind == KIND_SEAL and snap.ballot.epoch == self._epoch:
+            self.seal = snap.index
 
     def restart(self, snap: SnapshotMeta) -> None:
         """Discard all entries, so that the log continues directly after ``snap``."""
-        self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
-        self.last = snap.index
         self._entries.clear()
         self.faulty.clear()
-        is_seal = snap.kind == KIND_SEAL and snap.ballot.epoch == self._epoch
-        self.seal = snap.index if is_seal else 0
+        self.base = self.last = snap.index
+        self.seal = 0
+        self.rebase(snap)
 
     def bytes_behind(self, upto: Index, bytes_max: int) -> Index:
         """Return the lowest index such that the entries up to ``upto`` fit in ``bytes_max``."""
