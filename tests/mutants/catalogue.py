@@ -540,6 +540,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "return min(self.commit, log.first_fault - 1)",
     ),
     Mutant(
+        "G9",
+        "a-snapshot-over-a-damaged-seal-reopens-the-epoch",
+        _C + "log",
+        "self.seal = snap.index",
+        "pass",
+    ),
+    Mutant(
         "E4",
         "entries-after-the-seal-are-applied",
         _E + "learner_log",
