@@ -236,6 +236,14 @@ DRAIN_MS_MAX: Final = 600_000
 The limit prevents a node from waiting indefinitely for unresponsive watchers.
 """
 
+# xDS requests
+
+XDS_REQUEST_BYTES_MAX: Final = 2 << 20
+"""The maximum size of an xDS request, which is parsed in one step.
+
+The limit leaves room for a client that reconnects with the versions of 20,000 long resource names.
+"""
+
 # HTTP requests
 
 URL_BYTES_MAX: Final = 8192

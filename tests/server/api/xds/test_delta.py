@@ -4,6 +4,7 @@ from tests.server.api.xds.world import World
 
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
 from waypost._server.api.xds.resources import CDS, EDS, Kind
+from waypost._server.api.xds.stream import size_of
 
 
 class Stream(DeltaStream):
@@ -118,3 +119,30 @@ def test_one_that_left_and_asks_for_the_wildcard_at_once_is_told_whole() -> None
     stream.respond_to(CDS, DeltaRequest(CDS, ("*",)))
 
     assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",), ("*",))) == (["orders"], [])
+
+
+def test_dropped_names_count_until_they_are_processed() -> None:
+    stream = Stream(World())
+    for name in ("a", "b", "c"):
+        stream.receive(DeltaRequest(EDS, (name,)))
+        stream.receive(DeltaRequest(EDS, unsubscribe=(name,)))
+    assert stream.size == size_of(["a", "b", "c"])
+
+    assert stream.take() is None
+    assert stream.size == 0
+
+
+def test_initial_versions_count_until_they_are_processed() -> None:
+    stream = Stream(World())
+    stream.receive(DeltaRequest(CDS, initial={"gone": "only"}))
+    assert stream.size == size_of(["gone"])
+
+    assert stream.take() is not None
+    assert stream.size == 0
+
+
+def test_step_has_fewer_names_if_they_are_long() -> None:
+    stream = Stream(World())
+    stream.receive(DeltaRequest(EDS, tuple(f"{number:04000}" for number in range(100))))
+
+    assert 0 < len(stream.due()) < 10

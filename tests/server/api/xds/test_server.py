@@ -1,5 +1,6 @@
 """Tests for the xDS server, using a real gRPC client and a real node."""
 
+import asyncio
 import logging
 import queue
 import socket
@@ -15,19 +16,25 @@ import pytest
 from envoy.config.endpoint.v3 import endpoint_pb2
 from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
+from tests.server.api.mounted import mounted
 from tests.server.api.xds.records import record
 
 from waypost._server.api.xds import streams
+from waypost._server.api.xds.messages import decode_delta, decode_sotw
 from waypost._server.api.xds.resources import CDS, EDS, ResourceCache
-from waypost._server.api.xds.server import SERVICE
+from waypost._server.api.xds.server import SERVICE, XdsServer, _StreamHandler
+from waypost._server.api.xds.sotw import SotwStream
+from waypost._server.api.xds.stream import NAMES_MAX
 from waypost._server.api.xds.streams import XdsStreams
 from waypost._server.app import Server, ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.interop import protobuf
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.interface import ReadView
-from waypost.errors import Unavailable
+from waypost.errors import Overloaded, Unavailable
 from waypost.model import Instance
+from waypost.model._limits import XDS_REQUEST_BYTES_MAX
 
 
 class Registry:
@@ -358,3 +365,43 @@ def test_a_api_that_is_closed_is_not_even_imported() -> None:
         "assert not {'grpc', 'envoy', 'google.protobuf'} & set(sys.modules)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=30)
+
+
+def test_oversized_request_is_rejected(stream: Stream) -> None:
+    stream.request(CDS, node={"cluster": "x" * XDS_REQUEST_BYTES_MAX})
+
+    with pytest.raises(grpc.RpcError):
+        stream.receive()
+    assert stream.call.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize("field", ["resource_names_subscribe", "resource_names_unsubscribe"])
+def test_names_are_counted_before_they_are_converted(field: str) -> None:
+    request = discovery_pb2.DeltaDiscoveryRequest(**{field: [""] * (NAMES_MAX + 1)})
+
+    with pytest.raises(Overloaded):
+        decode_delta(request.SerializeToString())
+
+
+def test_node_metadata_is_not_parsed() -> None:
+    node = protobuf.message(1, b"envoy-1") + protobuf.message(3, b"\xff")
+
+    assert decode_sotw(protobuf.message(2, node))[1] == "envoy-1"
+
+
+async def test_disconnect_during_a_write_cancels_the_handler() -> None:
+    class Gone:
+        """The context of a call whose client has disconnected."""
+
+        invocation_metadata = staticmethod(tuple)
+
+        def peer(self) -> str:
+            return "ipv4:127.0.0.1:1"
+
+        async def send_initial_metadata(self, _: object) -> None:
+            raise grpc.aio.InternalError
+
+    async with mounted() as there:
+        xds = XdsServer(there.server.node, there.registry, "127.0.0.1")
+        with pytest.raises(asyncio.CancelledError):
+            await _StreamHandler(xds, cast("Any", Gone()), SotwStream).run(False)

@@ -22,6 +22,7 @@ from waypost._server.api.xds.stream import (
     Response,
     Subscription,
     XdsStream,
+    validate_name,
 )
 
 _GONE = ""
@@ -82,13 +83,16 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         for name in names:
             # The client cannot tell whether its wildcard subscription still includes this resource.
             # Either send the resource again or report it as removed.
-            if subscription.covers(name) and name in subscription.sent:
+            if name in subscription.sent:
                 subscription.sent[name] = _UNKNOWN
                 subscription.dirty[name] = None
 
     def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
         # Checking thousands of names against the wildcard is slow, so ``_compose`` does that.
         lists_all = subscription.lists_all
+        if lists_all:
+            validate_name(max(versions, key=len, default=""))
+            subscription.count_unnamed(versions)
         for name, version in versions.items():
             if lists_all or name in subscription.names:
                 subscription.sent[name] = (

@@ -13,13 +13,58 @@ from typing import Any, Final
 from waypost._server.api.xds.delta import DeltaRequest
 from waypost._server.api.xds.resources import Resource
 from waypost._server.api.xds.sotw import SotwRequest
-from waypost._server.api.xds.stream import Response
+from waypost._server.api.xds.stream import Response, validate_count
 from waypost._server.interop import protobuf
 from waypost.errors import Invalid, shortened
 from waypost.model._limits import TEXT_CHARS_MAX
 
-_discovery: Final[Any] = import_module("envoy.service.discovery.v3.discovery_pb2")
+_FIELDS: Final = {
+    "Node": {1: "string id", 6: "string user_agent_name"},
+    "Status": {2: "string message"},
+    "Entry": {1: "string key", 2: "string value"},
+    "DiscoveryRequest": {
+        1: "string version_info",
+        2: "Node node",
+        3: "repeated string resource_names",
+        4: "string type_url",
+        5: "string response_nonce",
+        6: "Status error_detail",
+    },
+    "DeltaDiscoveryRequest": {
+        1: "Node node",
+        2: "string type_url",
+        3: "repeated string resource_names_subscribe",
+        4: "repeated string resource_names_unsubscribe",
+        5: "repeated Entry initial_resource_versions",
+        6: "string response_nonce",
+        7: "Status error_detail",
+    },
+}
+"""The request fields that the server reads, by message and field number.
+
+The parser skips all other fields. With Envoy's complete definitions, it would spend up to 200 ms on
+the metadata of a node.
+"""
 _DecodeError: Final[Any] = import_module("google.protobuf.message").DecodeError
+
+
+def _message_classes() -> dict[str, Any]:
+    """Build the protobuf classes for ``_FIELDS``."""
+    descriptors: Any = import_module("google.protobuf.descriptor_pb2")
+    file = descriptors.FileDescriptorProto(name="requests.proto", syntax="proto3")
+    for message_name, fields in _FIELDS.items():
+        message = file.message_type.add(name=message_name)
+        for number, declaration in fields.items():
+            *repeated, kind, name = declaration.split()
+            label = "LABEL_REPEATED" if repeated else "LABEL_OPTIONAL"
+            field = message.field.add(name=name, number=number, label=label, type="TYPE_STRING")
+            if kind in _FIELDS:
+                field.type, field.type_name = field.TYPE_MESSAGE, f".{kind}"
+    classes: dict[str, Any] = import_module("google.protobuf.message_factory").GetMessages([file])
+    return classes
+
+
+_CLASSES: Final = _message_classes()
 
 
 def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
@@ -28,7 +73,8 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
     The name may be empty, because clients only have to send their name in the first request of a
     stream.
     """
-    message = _parsed(_discovery.DiscoveryRequest, data)
+    message = _parsed(_CLASSES["DiscoveryRequest"], data)
+    validate_count(len(message.resource_names))
     request = SotwRequest(
         kind=message.type_url,
         names=tuple(message.resource_names),
@@ -45,12 +91,14 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
     The name may be empty, because clients only have to send their name in the first request of a
     stream.
     """
-    message = _parsed(_discovery.DeltaDiscoveryRequest, data)
+    message = _parsed(_CLASSES["DeltaDiscoveryRequest"], data)
+    subscribe, unsubscribe = message.resource_names_subscribe, message.resource_names_unsubscribe
+    validate_count(max(len(subscribe) + len(unsubscribe), len(message.initial_resource_versions)))
     request = DeltaRequest(
         kind=message.type_url,
-        subscribe=tuple(message.resource_names_subscribe),
-        unsubscribe=tuple(message.resource_names_unsubscribe),
-        initial=dict(message.initial_resource_versions),
+        subscribe=tuple(subscribe),
+        unsubscribe=tuple(unsubscribe),
+        initial={each.key: each.value for each in message.initial_resource_versions},
         nonce=message.response_nonce,
         error=_error(message),
     )

@@ -41,6 +41,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable, WaypostError
+from waypost.model._limits import XDS_REQUEST_BYTES_MAX
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 METHODS: Final[dict[str, type[SotwStream | DeltaStream]]] = {
@@ -57,6 +58,7 @@ _OPTIONS: Final = (
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.max_ping_strikes", 0),
     ("grpc.server_handshake_timeout_ms", 10_000),
+    ("grpc.max_receive_message_length", XDS_REQUEST_BYTES_MAX),
 )
 _FILES_SHARE: Final = 16
 """The divisor that limits xDS connections to 1/16 of the open-file limit.
@@ -259,22 +261,30 @@ class _StreamHandler:
     async def run(self, is_behind_front: bool) -> None:
         """Serve the stream until the client disconnects or the server stops."""
         status: tuple[grpc.StatusCode, str] | None = None
-        streams = self._server.streams
+        streams, is_gone = self._server.streams, False
         try:
             with self._server.admitted(self._context, is_behind_front) as admitted:
                 self._principal, self._client_info = admitted
                 self.stream = self._make(self._server.filtered_for(self._principal))
                 streams.begin(self)
+                # Otherwise the first write sends the headers. If that write is canceled, grpcio
+                # sends them again and logs a traceback.
+                await self._context.send_initial_metadata(())
                 async with asyncio.TaskGroup() as group:
                     writing = group.create_task(self._write())
                     await self._read()
                     writing.cancel()
         except* WaypostError as errors:
             status = _status_of(errors.exceptions[0])
+        except* grpc.aio.InternalError:
+            is_gone = True  # A write failed, because the client has disconnected.
         finally:
             streams.end(self)
             if self._size:
                 self._client_info.hold_more(WATCHED, -self._size)
+        if is_gone:
+            # For any other result, grpcio fails to send a status and logs a traceback.
+            raise asyncio.CancelledError
         if status is not None:
             await self._context.abort(*status)
 
@@ -285,6 +295,7 @@ class _StreamHandler:
                 return  # The client closed its side of the stream.
             await pause(Priority.INPUT)
             await self._receive(data)
+            del data  # An idle stream must not hold its last request, which can have megabytes.
             self._due.set()
 
     async def _receive(self, data: bytes) -> None:
@@ -293,6 +304,7 @@ class _StreamHandler:
             request, client = decode_sotw(data)
             if request.version:
                 await self._server.make_fresh(request.version)
+            await pause(Priority.INPUT)
             refusal = stream.receive(request)
         else:
             delta, client = decode_delta(data)
@@ -300,6 +312,7 @@ class _StreamHandler:
             # leader first.
             if delta.initial:
                 await self._server.make_certain()
+            await pause(Priority.INPUT)
             refusal = stream.receive(delta)
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size

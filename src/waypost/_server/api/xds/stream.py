@@ -5,8 +5,9 @@ interpret requests and build responses.
 """
 
 from abc import ABC, abstractmethod
+from bisect import bisect
 from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -33,6 +34,8 @@ RESPONSE_BYTES_MAX: Final = 65_536
 
 The value is far below gRPC's default message size limit of 4 MB.
 """
+_CHARS_AT_ONCE: Final = 16_384
+"""The total length of the names in one step. Long percent-encoded names are slow to decode."""
 NAMES_AT_ONCE: Final = 256
 """The number of resources to look up in one step. Encoding this many takes up to 20 ms."""
 
@@ -49,6 +52,15 @@ def validate_name(name: str) -> None:
             f"A resource name has {len(name)} characters, but the limit is {STRING_CHARS_MAX}. "
             "Use the name of a service.",
             field="resource_names",
+        )
+
+
+def validate_count(count: int) -> None:
+    """Raise ``Overloaded`` if a request or a subscription has too many names."""
+    if count > NAMES_MAX:
+        raise Overloaded(
+            f"The stream names {count} resources, but the limit is {NAMES_MAX}. Subscribe to "
+            "fewer resources, or use a wildcard."
         )
 
 
@@ -96,6 +108,7 @@ class Subscription(Generic[_Sent]):
     __slots__ = (
         "_by_service",
         "_unlisted",
+        "_unnamed_size",
         "dirty",
         "kind",
         "names",
@@ -120,6 +133,8 @@ class Subscription(Generic[_Sent]):
         self.owes = False
         """True if the client expects a response, even if the response is empty."""
         self.outstanding: Response | None = None
+        self._unnamed_size = 0
+        """An upper bound on the memory of the dirty names that are not in ``names``."""
         self._by_service: dict[ServiceName, dict[str, None]] = {}
         self._unlisted: Iterator[str] = iter(())
         """The names of a wildcard subscription that become dirty when ``dirty`` is empty."""
@@ -132,11 +147,16 @@ class Subscription(Generic[_Sent]):
         self.size += size_of(new)
         self.names.update(dict.fromkeys(new))
         self.dirty.update(wanted)
-        if len(self.names) > NAMES_MAX:
-            raise Overloaded(
-                f"The stream subscribes to {len(self.names)} resources, but the limit is "
-                f"{NAMES_MAX}. Subscribe to fewer resources, or use a wildcard."
-            )
+        validate_count(len(self.names))
+
+    def count_unnamed(self, names: Collection[str]) -> None:
+        """Count names that may stay dirty without a subscription until the client sends an ACK."""
+        self._unnamed_size = size_of(names) + (self._unnamed_size if self.dirty else 0)
+
+    @property
+    def total_size(self) -> int:
+        """The approximate number of bytes that the subscribed and the dirty names use."""
+        return self.size + (self._unnamed_size if self.dirty else 0)
 
     def drop(self, names: Iterable[str]) -> None:
         """Unsubscribe from the given names.
@@ -145,6 +165,7 @@ class Subscription(Generic[_Sent]):
         """
         dropped = self.names.keys() & names
         self.size -= size_of(dropped)
+        self.count_unnamed(dropped)
         for name in dropped:
             service = self.names.pop(name)
             if service is not None:
@@ -152,7 +173,9 @@ class Subscription(Generic[_Sent]):
                 del left[name]
                 if not left:
                     del self._by_service[service]
-            if not self.covers(name):
+            # This is a faster form of ``covers``. A name without a service is dirty, so ``refresh``
+            # will check it.
+            if not (self.lists_all and (service is None or name == name_of(service))):
                 self.sent.pop(name, None)
 
     def begin_wildcard(self, source: Source) -> None:
@@ -208,12 +231,14 @@ class Subscription(Generic[_Sent]):
 
     def due(self) -> list[str]:
         """Return the dirty names for the next step."""
-        return list(islice(self.dirty, NAMES_AT_ONCE)) if self.outstanding is None else []
+        names = list(islice(self.dirty, NAMES_AT_ONCE)) if self.outstanding is None else []
+        return names[: bisect(list(accumulate(map(len, names))), _CHARS_AT_ONCE) + 1]
 
     def refresh(self, source: Source, name: str) -> Resource | None:
         """Mark a dirty name as clean, and return its resource if the client is subscribed to it."""
         del self.dirty[name]
         if not self.dirty:
+            self._unnamed_size = 0
             self._list_more()
         if name in self.names and self.names[name] is None:
             service = self.names[name] = service_of(name)
@@ -245,7 +270,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
     @property
     def size(self) -> int:
         """The approximate number of bytes that the stream's subscriptions use."""
-        return sum(subscription.size for subscription in self._subscriptions.values())
+        return sum(subscription.total_size for subscription in self._subscriptions.values())
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark changed services as dirty. Return True if this stream is affected."""
