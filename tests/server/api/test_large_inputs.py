@@ -7,13 +7,16 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.server.api.consul.test_blocking_queries import until
 from tests.server.api.mounted import Mounted
 from tests.server.api.nacos.peer import Peer as NacosPeer
+from tests.server.api.nacos.peer import framed, payload
 from tests.system.security.secured import connected
 
 from waypost._protocol import field_limits, wire
 from waypost._protocol.commands import PutCheck, PutKey, Register, RegisterChecked
 from waypost._protocol.health_checks import Check
+from waypost._server.api.nacos.connected_client import ConnectedClient
 from waypost._server.registry.operations import keys
 from waypost.errors import Invalid
 from waypost.model import Instance
@@ -114,3 +117,23 @@ async def test_large_tree_is_deleted_in_bounded_writes(
     stop()
     assert [pair.key for pair in node.catalog.keys.under("")] == others
     assert max(before - after for before, after in pairwise(counts)) <= limit
+
+
+async def test_nacos_backlog_is_handled_in_steps(
+    server: Mounted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = await NacosPeer.connect(server.server.addresses["nacos"])
+    ack, count = framed(payload("ErrorResponse", {"requestId": "x" * 1_000})), 200
+    await peer.request("HealthCheckRequest")
+    held: list[int] = []
+    monkeypatch.setattr(ConnectedClient, "hold_unread", lambda _, size: held.append(size))
+    with monkeypatch.context() as slow:
+        slow.setattr(ConnectedClient, "is_slow", lambda _: True)
+        peer.send(peer.stream, ack * count)
+        await until(lambda: held[-1:] == [len(ack) * count])
+
+    await peer.request("HealthCheckRequest")
+
+    peer.transport.abort()
+    assert held[-1] == 0
+    assert max(before - after for before, after in pairwise(held)) < len(ack) * count / 4

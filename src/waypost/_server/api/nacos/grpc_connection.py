@@ -301,8 +301,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
             self._unread.setdefault(call, bytearray()).extend(data)
 
     def _take_unread(self) -> None:
+        """Deliver one step of the buffered messages, and queue another step if more may remain."""
+        room = 2 * _PARSED_AT_ONCE  # A step delivers more than it receives, so a backlog shrinks.
         for call, unread in list(self._unread.items()):
-            while unread and call in self._expected and not self.is_slow():
+            while room > 0 and unread and call in self._expected and not self.is_slow():
                 if unread[0]:
                     raise ProtocolViolation(
                         "Compressed messages are not supported. Turn off compression in the client."
@@ -312,9 +314,12 @@ class GrpcConnection(asyncio.Protocol, ABC):
                     break
                 self._deliver(call, bytes(unread[_PREFIX_BYTES:end]))
                 del unread[:end]
+                room -= end
             if not unread or call not in self._expected:
                 del self._unread[call]
         self.hold_unread(sum(map(len, self._unread.values())))
+        if room <= 0 and self._unread and not self._unparsed:
+            self.data_received(b"")
 
     def _deliver(self, call: int, message: bytes) -> None:
         if self.is_closed:
