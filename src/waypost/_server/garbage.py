@@ -5,7 +5,8 @@ free as many objects as they allocate, so the young generations can grow to a mi
 unnoticed, and collecting them takes most of a second. A node therefore collects them on a timer.
 
 A full collection cannot be split. It runs while it is cheap, and otherwise only when the heap has
-grown more than the open connections can explain.
+grown more than the open connections can explain. It then runs at once if the heap has doubled, and
+at most every ``FULL_S`` if the growth is smaller.
 """
 
 import asyncio
@@ -13,13 +14,19 @@ import gc
 import sys
 from collections import deque
 from collections.abc import Callable
-from time import thread_time
+from time import monotonic, thread_time
 from typing import Final
 
 YOUNG_S: Final = 0.025
 """The interval between collections of the young generations.
 
 Collecting objects takes less time than creating them, so the interval bounds the pause.
+"""
+FULL_S: Final = 300.0
+"""The minimum interval between expensive full collections on a heap that grows slowly.
+
+Closed connections leave reference cycles behind. Without these collections, a node with short-lived
+clients would grow for hours, until its heap had doubled.
 """
 _YOUNG_THRESHOLD: Final = 10_000
 """The threshold for automatic collections, which only matters while the timer cannot fire."""
@@ -52,26 +59,32 @@ def tune_gc() -> None:
     gc.enable()
 
 
-def is_full_collection_due(blocks: int, last_blocks: int, last_s: float, connections: int) -> bool:
+def is_full_collection_due(
+    blocks: int, last_blocks: int, last_s: float, connections: int, since_s: float
+) -> bool:
     """Return True if a full collection should run on a heap of ``blocks`` memory blocks.
 
-    ``last_blocks`` is the size of the heap after the previous one, and ``last_s`` its duration.
+    The previous one ran ``since_s`` seconds ago, took ``last_s`` seconds, and left ``last_blocks``.
     """
     growth = blocks - last_blocks
-    is_cheap = last_s + growth * _BLOCK_S < _CHEAP_S
-    return growth > (_GROWTH_BLOCKS if is_cheap else last_blocks + connections * _CONNECTION_BLOCKS)
+    if last_s + growth * _BLOCK_S < _CHEAP_S:
+        return growth > _GROWTH_BLOCKS
+    unexplained = growth - connections * _CONNECTION_BLOCKS
+    return unexplained > (_GROWTH_BLOCKS if since_s >= FULL_S else last_blocks)
 
 
 async def collect_garbage(connections: Callable[[], int]) -> None:
     """Collect garbage until canceled. ``connections`` returns the number of open connections."""
-    last_blocks, last_s = sys.getallocatedblocks(), 0.0
+    last_blocks, last_s, last_at_s = sys.getallocatedblocks(), 0.0, monotonic()
     counts = deque[int](maxlen=_PEAK_CHECKS)
     while True:
         for _ in range(_CHECK_EVERY):
             await asyncio.sleep(YOUNG_S)
             gc.collect(1)
         counts.append(connections())
-        if is_full_collection_due(sys.getallocatedblocks(), last_blocks, last_s, max(counts)):
+        blocks, since_s = sys.getallocatedblocks(), monotonic() - last_at_s
+        if is_full_collection_due(blocks, last_blocks, last_s, max(counts), since_s):
             began_s = thread_time()
             gc.collect()
             last_blocks, last_s = sys.getallocatedblocks(), thread_time() - began_s
+            last_at_s = monotonic()

@@ -215,6 +215,7 @@ class NativeWatches:
                 self._node.observers.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
             self._connection.client_info.release_watch(self._usage, native.size)
+            del native.watcher  # The two refer to each other, which would delay freeing them.
 
     def seen(self, watch_id: int, revision: int) -> None:
         """Record that the client has applied the watch's updates up to ``revision``."""
