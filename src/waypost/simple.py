@@ -38,6 +38,7 @@ from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
+from waypost._protocol.missing_sites import MissingSites
 from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
@@ -240,10 +241,11 @@ class ServiceRegistry:
         if registration is not None:
             registration.leave()
             return
-        instances, core = (
-            self._client.resolve(name, health="any").instances,
-            current_core(self._client),
-        )
+        try:
+            instances = self._client.resolve(name, health="any").instances
+        except MissingSites:  # Only local instances can be deregistered, and there are none.
+            instances = ()
+        core = current_core(self._client)
         # Include expired instances, so that consumers stop calling the URL as a last resort.
         for instance in (*instances, *client_loop_of(core).wait(core.expired(name))):
             if _taken_apart(url_of(instance)) == wanted:

@@ -17,6 +17,7 @@ from waypost._cli.output import is_json_chosen
 from waypost._cli.terminal import visible_json, warn
 from waypost._client.registry import core_of
 from waypost._protocol.connection_string import parse_connection_string, without_token
+from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import (
     Invalid,
     Overloaded,
@@ -68,7 +69,11 @@ async def _nearest(registry: "waypost.Registry", service: str, instance_id: str)
     The hint suggests a similar name or another site. Return "" if there is nothing to suggest.
     """
     if instance_id and core_of(registry).site_names:
-        for record in (await registry.resolve(service, health="any")).records:
+        try:
+            records = (await registry.resolve(service, health="any")).records
+        except MissingSites:
+            return ""
+        for record in records:
             if record.site and record.instance.id == instance_id:
                 return (
                     f" The instance is registered at site {record.site}. Use --server to "

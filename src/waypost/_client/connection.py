@@ -31,11 +31,13 @@ from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import (
     ERRORS_BY_CODE,
     Invalid,
     Overloaded,
     ProtocolViolation,
+    TooStale,
     Unavailable,
     WaypostError,
     with_cause,
@@ -452,6 +454,8 @@ def error_of(fault: wire.Fault) -> WaypostError:
         return WaypostError(f"{fault.message} ({fault.code})")
     if kind is Invalid:
         return Invalid(fault.message, field=fault.field)
+    if kind is TooStale and fault.field:
+        return MissingSites(fault.message, fault.field)
     if kind is Overloaded:
         return Overloaded(fault.message, retry_after=fault.retry_after)
     return kind(fault.message)

@@ -171,6 +171,10 @@ class LastResort:
         for instance_id in removed:
             self._removed.pop(instance_id, None)
 
+    def forget_revision(self) -> None:
+        """Accept the next list at any revision, because the registry has lost writes."""
+        self._listed_at = ("", 0)
+
     def _take(self, cluster: str, response: wire.Resolved, view_revision: int) -> None:
         listed_in, listed_at = self._listed_at
         if response.revision >= max(view_revision, listed_at if cluster == listed_in else 0):

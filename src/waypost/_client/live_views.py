@@ -6,7 +6,8 @@ client confirms it to the registry, at most once per event loop iteration. A dra
 confirmations.
 
 A view never goes back to an older state. If the connected node is behind the view or the cache, the
-view keeps its data and starts its watch once the node has caught up.
+view keeps its data and starts its watch once the node has caught up. If the node proves to be
+current instead, the registry has lost writes, and the view starts again from a snapshot.
 
 A subscriber that falls too far behind receives the difference to the latest state instead of every
 change, so its backlog stays bounded.
@@ -28,13 +29,20 @@ from waypost._client.connection import Connection, error_of
 from waypost._client.consumer_name import own_name
 from waypost._client.last_resort import LastResort
 from waypost._client.node_progress import POLL, NodeProgress
-from waypost._client.service_cache import CachedService, ServiceCache, is_older
+from waypost._client.service_cache import (
+    CachedService,
+    ServiceCache,
+    as_of_ms_of,
+    is_older,
+    site_ages_ms,
+)
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View, diff
 from waypost._protocol import wire
+from waypost._protocol.missing_sites import MissingSites
 from waypost.balance.explanation import Choice
 from waypost.errors import Unavailable, WaypostError
-from waypost.model import AS_OF_KEY, Change, Record, Revision, ServiceName, Source
+from waypost.model import Change, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
 
@@ -98,6 +106,8 @@ class LiveView:
         """Whether the web console has requested a report on the next load-balancing decision."""
         self.error: WaypostError | None = None
         """The error with which the registry permanently rejected the watch, if any."""
+        self._missing: MissingSites | None = None
+        """The error with which the node rejected the last attempt because it lacks a site."""
         self.watch_id = 0
         """The id of the watch on the current connection, or 0 if the watch is not active."""
         self._sampling_watch_id = 0
@@ -134,6 +144,11 @@ class LiveView:
         return self.view.source in (None, "follower") or self.error is not None
 
     @property
+    def awaits_site(self) -> bool:
+        """Whether the node cannot load the view until it has copied a remote site."""
+        return self._missing is not None
+
+    @property
     def age_s(self) -> float:
         """The time since the data was last known to be current, in seconds."""
         return max(0.0, time.time() - self.as_of_s)
@@ -144,9 +159,8 @@ class LiveView:
 
         Records from remote sites may be older than local records, and are taken into account.
         """
-        records = list(self.view.records.values())
-        marks = (record.instance.meta.get(AS_OF_KEY, "")[:16] for record in records)
-        return min([self.current_at_ms(), *map(int, filter(str.isdecimal, marks))]) / 1000
+        records, at_ms = list(self.view.records.values()), self.current_at_ms()
+        return min((as_of_ms_of(record, at_ms) for record in records), default=at_ms) / 1000
 
     def current_at_ms(self) -> int:
         """Return the Unix time at which the view was last current, in milliseconds."""
@@ -171,6 +185,8 @@ class LiveView:
                 while not self.is_known:
                     if self.error is not None:
                         raise self.error
+                    if self._missing is not None:
+                        raise MissingSites(self._missing.message, self._missing.field)
                     await self._wait_for_response()
         except TimeoutError:
             self._recall()
@@ -188,16 +204,19 @@ class LiveView:
             self._recall()
             if not self.is_known:
                 await channel.connected()
-        if not self.is_known and self.error is None:
+        if not self.is_known and self.error is None and self._missing is None:
             await self._changed.wait()
 
     def _recall(self) -> None:
-        """Load the view from the cache, because the registry is unreachable."""
+        """Load the view from the cache, because the registry cannot provide it."""
         recalled = self._views.cache.recall(self.service) if self.service else None
         if recalled is not None and not self.is_known:
             known, source = recalled
+            records = known.records
+            if self._missing is not None and not (records := self._missing.still_valid(records)):
+                return
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
-            self._notify(self.view.load(known.cluster, known.records, source))
+            self._notify(self.view.load(known.cluster, records, source))
 
     # Connection events
 
@@ -216,9 +235,15 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
-        is_spilled = any(record.site for record in self.view.records.values())
+        ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
         watch = wire.Watch(
-            self.service, since, weights=True, consumer=own_name(), holds_other_sites=is_spilled
+            self.service,
+            since,
+            weights=True,
+            consumer=own_name(),
+            holds_other_sites=ages_ms is not None,
+            site_ages_ms=ages_ms,
+            since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
         )
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
@@ -236,7 +261,8 @@ class LiveView:
         if node.current_at < self._waiting_since:
             return True
         # The node has every committed write, so the registry has lost the newer state.
-        self.view.revision = 0
+        self.view.roll_back()
+        self.last_resort.forget_revision()
         return False
 
     def cached(self) -> CachedService | None:
@@ -255,6 +281,9 @@ class LiveView:
                 if snapshot.more:
                     return
                 parts, self._parts, self._cached_revision = self._parts, [], 0
+                if snapshot.revision < self.view.resume_at(cluster):
+                    self._wait_for_node()
+                    return
                 reported = self.view.replace(cluster, snapshot.revision, parts)
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
@@ -271,9 +300,22 @@ class LiveView:
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
+        self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse)
         self._notify(reported)
+
+    def _wait_for_node(self) -> None:
+        """Stop a watch whose node is behind the view, until the node is known to be current."""
+        self._unwatch()
+        self._waiting_since = asyncio.get_running_loop().time()
+        self.begin()
+
+    def _unwatch(self) -> None:
+        self._views.by_id.pop(self.watch_id, None)
+        if self.watch_id and self._views.connection is not None:
+            self._views.connection.send_frame(wire.UNWATCH, self.watch_id)
+        self.lost()
 
     def report_choice(self, choice: Choice) -> None:
         """Send a load-balancing decision to the registry, unless the watch has restarted."""
@@ -292,7 +334,7 @@ class LiveView:
 
     def lost(self) -> None:
         """Handle a lost connection. The view keeps its instances."""
-        self.watch_id = 0
+        self.watch_id, self._missing = 0, None
         self.view.lost()
         self._weigh({})
         if self._hold is not None:
@@ -306,6 +348,11 @@ class LiveView:
     def _refused(self, error: WaypostError) -> None:
         del self._views.by_id[self.watch_id]
         self.watch_id = 0
+        if isinstance(error, MissingSites):
+            self.lost()
+            self._missing = error
+            self._recall()
+            self._notify(self.view.retain(error.still_valid(self.view.records.values())))
         if error.retryable:
             log.info("watching %r: %s", self.service, error)
             asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
@@ -381,9 +428,7 @@ class LiveView:
         is_useful = self.view.records or self._views.cache.remembers(self.service)
         if is_useful and self.service and self.view.source == "follower":
             self._views.cache.remember(self._known())
-        if self.watch_id and self._views.connection is not None:
-            self._views.connection.send_frame(wire.UNWATCH, self.watch_id)
-        self.lost()
+        self._unwatch()
 
     def _save(self, now: float) -> None:
         if self.view.source != "follower" or not self.service:
@@ -413,6 +458,8 @@ class LiveViews:
         """The views by their watch id on the current connection."""
         self._by_service: dict[ServiceName, LiveView] = {}
         self._loop = asyncio.get_running_loop()
+        self._seen_before = 0, 0.0
+        """The highest revision that the client had seen when it connected, and the loop time."""
 
     def follow(self, service: ServiceName) -> LiveView:
         """Return the view of a service, and start watching the service if necessary."""
@@ -430,7 +477,6 @@ class LiveViews:
 
     def forget(self, live_view: LiveView) -> None:
         """Remove a view that has no subscribers left."""
-        self.by_id.pop(live_view.watch_id, None)
         del self._by_service[live_view.service]
         live_view.end()
 
@@ -473,6 +519,7 @@ class LiveViews:
         if self.node is not None:
             self.node.close()
         self.node = node = NodeProgress(connection, self._begin_all)
+        self._seen_before = self.channel.seen, self._loop.time()
         self.connection = connection
         connection.on_event = self._take
         leave = connection.on_going
@@ -489,7 +536,20 @@ class LiveViews:
             live_view.watch_id = 0
         self._begin_all()
 
+    def _check_for_lost_writes(self) -> None:
+        """Stop requiring a revision that the registry has lost, as no read could ever succeed."""
+        node, (seen, connected_at) = self.node, self._seen_before
+        if node is None or node.revision >= seen:
+            return
+        if node.current_at < connected_at:
+            node.poll()
+            return
+        log.warning("The registry went back from revision %d to %d.", seen, node.revision)
+        self.channel.seen, self._seen_before = node.revision, (0, 0.0)
+        self.cache.forget_revisions()
+
     def _begin_all(self) -> None:
+        self._check_for_lost_writes()
         for live_view in list(self._by_service.values()):
             live_view.begin()
         self._poll_if_stale()
@@ -686,8 +746,9 @@ class ChangeQueue:
         while not self._pending and not self.is_closed:
             if self.live_view.error is not None:
                 raise self.live_view.error
-            if view.source is None:
-                await self.live_view.ready(self._timeout_s)
+            if view.source is None and not self.live_view.awaits_site:
+                with suppress(MissingSites):  # The iteration continues once the site is copied.
+                    await self.live_view.ready(self._timeout_s)
             elif self._is_behind:
                 self._is_behind = False
                 self._pending.extend(diff(self._known, view.records, view.revision))

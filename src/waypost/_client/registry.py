@@ -28,7 +28,7 @@ from waypost._client.desired_state import HOST_TO_FIND, error_of
 from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
 from waypost._client.service import LiveService, Service
-from waypost._client.service_cache import STALE_MS, is_older
+from waypost._client.service_cache import STALE_MS, CachedService, is_older, site_ages_ms
 from waypost._client.thread import (
     client_loop_of,
     on_client_loop,
@@ -36,6 +36,7 @@ from waypost._client.thread import (
 from waypost._protocol import wire
 from waypost._protocol.agents.descriptions import Description, as_meta
 from waypost._protocol.commands import Deregister, Refused, SetHealth
+from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary
 from waypost.balance import DEFAULT_POLICY, PolicyName
@@ -321,7 +322,10 @@ class Registry:
         # Do a linearizable read first, only to ensure that the next read sees all earlier writes.
         # Discard the result, because "service.site" could also be the name of an unrelated service.
         await self.resolve(f"{service}.{self._core.site_names[0]}", consistency="linearizable")
-        records = (await self.resolve(service, health="any")).records
+        try:
+            records = (await self.resolve(service, health="any")).records
+        except MissingSites:
+            return []
         return [record for record in records if not record.site]
 
     @on_client_loop
@@ -399,18 +403,39 @@ class Registry:
             validate_types(max_stale=max_stale)
             stale_ms = round(max_stale * 1000)
         wants_fresh = consistency != "default" or stale_ms >= 0
+
+        def request() -> wire.Resolve:
+            ages_ms = site_ages_ms(self._cached(service)) if self._core.site_names else None
+            return wire.Resolve(service, query, consistency, stale_ms, self._channel.seen, ages_ms)
+
         try:
             body = await self._requests.send(
                 wire.RESOLVE,
-                lambda: wire.Resolve(service, query, consistency, stale_ms, self._channel.seen),
+                request,
                 is_patient=lambda: wants_fresh or self._recall(service, query) is None,
             )
-        except Unavailable:
-            recalled = None if wants_fresh else self._recall(service, query)
+        except Unavailable as error:
+            recalled = None if wants_fresh else self._fall_back(service, query, error)
             if recalled is None:
                 raise
             return recalled
         return self._result(service, query, wire.decode_resolved(body), wants_fresh=wants_fresh)
+
+    def _fall_back(
+        self, service: ServiceName, query: Query, error: Unavailable
+    ) -> ResolveResult | None:
+        """Return the cached result to use instead of raising an error, if there is one."""
+        recalled, node = self._recall(service, query), self._views.node
+        if recalled is None or not isinstance(error, MissingSites) or (node and node.is_stale):
+            return recalled
+        records = tuple(error.still_valid(recalled.records))
+        return msgspec.structs.replace(recalled, records=records) if records else None
+
+    def _cached(self, service: ServiceName) -> CachedService | None:
+        if (live_view := self._views.find(service)) is not None:
+            return live_view.cached()
+        recalled = self._cache.recall(service)
+        return None if recalled is None else recalled[0]
 
     def _result(
         self, service: ServiceName, query: Query, resolved: wire.Resolved, *, wants_fresh: bool
@@ -423,8 +448,7 @@ class Registry:
         )
         as_of_ms = time.time_ns() // 1_000_000 - resolved.age_ms
         if resolved.age_ms > STALE_MS and not wants_fresh:
-            recalled = self._cache.recall(service)
-            known = live_view.cached() if live_view else recalled[0] if recalled else None
+            known = self._cached(service)
             is_behind = known is not None and is_older(cluster, revision, max(0, as_of_ms), known)
             if is_behind and (result := self._recall(service, query)) is not None:
                 return result

@@ -19,6 +19,7 @@ from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
+from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
@@ -131,6 +132,8 @@ class RequestSender:
                             return await connection.request(kind, _encoded(request))
                         refused_by = None
                         return await self._send_to_other_node(connection, kind, request)
+                    except MissingSites:
+                        raise  # A link stays down for longer than the retries would take.
                     except Unavailable as error:
                         refused = error
                         tried.append((connection.address, error.message))

@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from waypost.model import Instance, Record, Revision, ServiceName, Source
+from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
 
@@ -99,6 +99,22 @@ def is_older(cluster: str, revision: Revision, as_of_ms: int, than: CachedServic
     return bool(than.cluster) and as_of_ms < limit_ms
 
 
+def as_of_ms_of(record: Record, current_at_ms: int) -> int:
+    """Return the Unix time at which a record of a copy from ``current_at_ms`` was last current."""
+    mark = record.instance.meta.get(AS_OF_KEY, "")[:16]
+    return min(current_at_ms, int(mark)) if mark.isdecimal() else current_at_ms
+
+
+def site_ages_ms(known: CachedService | None) -> dict[str, int] | None:
+    """Return the age of an entry's records from each remote site, or None if it has none."""
+    if known is None:
+        return None
+    now_ms = time.time_ns() // 1_000_000
+    by_site = {record.site: record for record in known.records if record.site}
+    ages = {site: now_ms - as_of_ms_of(each, known.as_of_ms) for site, each in by_site.items()}
+    return {site: max(0, age_ms) for site, age_ms in ages.items()} or None
+
+
 def _successor(old: CachedService | None, new: CachedService) -> CachedService | None:
     """Return the entry with which ``new`` replaces ``old``, or None if ``old`` must stay."""
     if old is None:
@@ -162,6 +178,11 @@ class ServiceCache:
         while len(self._remembered) > REMEMBERED_MAX:
             del self._remembered[next(iter(self._remembered))]
         self.write_later(known.service, lambda: known)
+
+    def forget_revisions(self) -> None:
+        """Order the entries in memory by time, because the registry has lost their revisions."""
+        for service, known in self._remembered.items():
+            self._remembered[service] = msgspec.structs.replace(known, revision=0)
 
     def remembers(self, service: ServiceName) -> bool:
         """Return True if the service has an entry in memory."""

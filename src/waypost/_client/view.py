@@ -8,9 +8,9 @@ An in-memory registry restarts with a new cluster id and no instances. Instances
 from its first snapshot are therefore retained for a while, and are reported as removed only if
 their providers do not register them again. This hides the restart from consumers.
 
-Invariants: ``revision`` never decreases within one cluster, and ``held`` is a subset of the keys of
-``records``. This module reads no clock, so the owner must call ``lapse`` to expire retained
-instances.
+Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
+the keys of ``records``. This module reads no clock, so the owner must call ``lapse`` to expire
+retained instances.
 """
 
 from collections.abc import Iterable, Sequence
@@ -112,6 +112,15 @@ class View:
         """Set the view's source to "cache" after the watch has been disconnected."""
         if self.source == "follower":
             self.source = "cache"
+
+    def roll_back(self) -> None:
+        """Accept any snapshot next, because the registry has lost the revision of this view."""
+        self.revision, self.held = 0, set(self.records)
+
+    def retain(self, records: Sequence[Record]) -> list[Change]:
+        """Remove all other records without advancing the revision, and return the changes."""
+        self.held = set()
+        return self._become(records, self.revision)
 
     def lapse(self) -> list[Change]:
         """Remove the stale instances listed in ``held``, and return the resulting changes.

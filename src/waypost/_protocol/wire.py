@@ -254,6 +254,8 @@ class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     min_revision: Revision = 0
     """The latest revision that the client has seen. The response must be at least this recent."""
+    site_ages_ms: dict[str, int] | None = None
+    """The age of the client's cached instances from each remote site."""
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -340,6 +342,13 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The node needs this flag when it resumes a watch, because the ``since`` revision covers only the
     instances of the local site.
+    """
+    site_ages_ms: dict[str, int] | None = None
+    """The age of the client's cached instances from each remote site."""
+    since_age_ms: int = 0
+    """How long ago the client last knew that its copy was current, or 0 if that is unknown.
+
+    The node uses this to detect a ``since`` revision from a part of the log that has been lost.
     """
 
 

@@ -218,7 +218,11 @@ class SiteLink:
         # Don't watch a remote node that is behind the replica or has another cluster id, unless the
         # site was restored from a backup. A restore is assumed if the remote node was in sync with
         # its cluster after the replica's last change. The remote data then replaces the replica.
-        if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):
+        is_older = is_behind and current_at_s < self._changed_at_s
+        # The first copy must come from a node with a quorum. Local clients may have cached a newer
+        # state of the site before this node started.
+        is_undated = not site.cluster and status.age_ms > CUT_OFF_MS
+        if not (self._watch_id or is_older or is_undated):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
             connection.send_frame(
                 wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True))

@@ -55,6 +55,8 @@ class Startup(NamedTuple):
     """Whether clients must wait until the registry is secured."""
     bootstraps_secured: bool = False
     """True if this node creates a new registry whose first log entry must enable authentication."""
+    revision: Revision = 0
+    """The revision that the node recovered from its data directory."""
 
 
 class Node:
@@ -138,7 +140,9 @@ class Node:
     ) -> None:
         """Attach the log engine, start serving, and restart the leases of this node's sessions."""
         self._engine = engine
-        self.startup = Startup(self.startup.started_ns, waits_until_secured, bootstraps_secured)
+        self.startup = Startup(
+            self.startup.started_ns, waits_until_secured, bootstraps_secured, self.revision
+        )
         self.freshness.start(engine)
         if self.audit_trail is not None:
             self.audit_trail.resume(engine.member_status.last)

@@ -302,7 +302,7 @@ def test_resource_names_are_limited_in_bytes(
 
 async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
     reads = SimpleNamespace(
-        across_sites=lambda: None,
+        across_sites=lambda: SimpleNamespace(missing_sites=None),
         on_site_change=lambda _: None,
         admit=lambda _: None,
         age_ms=AGE_UNKNOWN_MS,

@@ -25,6 +25,9 @@ class World:
         version = f"v{self.services.get(service, 0)}" if kind == EDS else "only"
         return Resource(name, version, b"x" * self.size)
 
+    def awaits_site(self, name: str) -> bool:
+        return False
+
     def lists(self, name: str) -> bool:
         return name == name_of(service_of(name)) and service_of(name) in self.services
 

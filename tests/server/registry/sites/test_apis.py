@@ -86,15 +86,51 @@ async def test_every_api_prefers_this_site_spills_over_and_comes_back(world: Wor
 async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World) -> None:
     a = await world.site("a", b=(await world.relay()).address)
 
-    for what in THERE:
+    lists = {"/eureka/apps"}
+
+    for what in {
+        *THERE,
+        *SPILLING,
+        "/eureka/apps?regions=b",
+        "/api/v1/watch?service=orders",
+    } - lists:
         if what[0] == "/":
-            assert (await a.client.get(what)).status_code >= 500 or re.match(
-                "/eureka|/nacos", what
-            ), what
+            async with a.client.stream("GET", what) as response:
+                assert response.status_code >= 500, what
         else:
-            assert (await dig(a, what)).rcode() == dns.rcode.SERVFAIL
+            assert (await dig(a, what)).rcode() == dns.rcode.SERVFAIL, what
     await a.request("/api/v1/services?site=b", 503)
-    assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
+    peer = await Peer.connect(a.server.addresses["nacos"])
+    world.callback(peer.transport.abort)
+    for read in (peer.find, peer.subscribe):
+        with pytest.raises(AssertionError, match="site b"):
+            await read("orders")
+    assert (await dig(a, "orders.service.a.waypost")).rcode() == dns.rcode.NXDOMAIN
+
+    await a.register("orders", "near", host="127.0.0.1")
+    assert {await hosts(a, what) for what in (*SPILLING, *HERE)} == {"1"}
+    assert (await dig(a, "tag.orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
+
+
+async def test_xds_client_keeps_its_endpoints_until_a_site_is_copied(world: World) -> None:
+    b, link = await world.site("b"), await world.relay()
+    a = await world.site("a", xds=True, b=link.address)
+    await a.register("pay", "near")
+    request = DiscoveryRequest(type_url=EDS, resource_names=["orders", "pay"], version_info="7")
+    async with grpc.aio.insecure_channel(a.server.addresses["xds"]) as channel:
+        call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
+
+        async def read() -> list[str]:
+            await call.write(request.SerializeToString())
+            response = DiscoveryResponse.FromString(await call.read())
+            request.response_nonce = response.nonce
+            return [
+                ClusterLoadAssignment.FromString(r.value).cluster_name for r in response.resources
+            ]
+
+        assert await read() == ["pay"]
+        link.lead_to(b)
+        assert await read() == ["orders"]
 
 
 async def test_consuls_clients_can_only_read_services_of_another_datacenter(world: World) -> None:

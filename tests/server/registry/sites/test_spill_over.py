@@ -264,14 +264,16 @@ async def test_a_consumer_keeps_what_a_restarted_node_cannot_know_yet(world: Wor
     link, client = await world.relay(b), await world.client(way.address)
     config, view = NodeConfig(data_dir=str(world.folder)), client.service("orders")
 
-    for sites, wanted in (({"b": link.address}, ["far"]), ({"b": link.address}, ["far"]), ({}, [])):
+    linked = {"b": link.address}
+
+    for sites, wanted in ((linked, ["far"]), (linked, ["far"]), ({}, [])):
         async with mounted(config, sites=sites) as a:
             way.lead_to(a)
-            await until(lambda: view.source, "follower")
+            await until(lambda: view.source == "follower" or view._live.live_view.awaits_site)
             await client.status()
             assert ids(view.records) == wanted
             way.lead_to(None)
-            await until(lambda: view.source, "cache")
+            await until(lambda: view.source == "cache" and not view._live.live_view.awaits_site)
         link.lead_to(None)
 
 

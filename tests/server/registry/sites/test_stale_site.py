@@ -34,6 +34,24 @@ async def test_copy_is_not_replaced_by_another_cluster_without_a_quorum(
         assert set(site.catalog.service("orders") or ()) == {"far"}
 
 
+async def test_first_copy_is_not_taken_from_a_node_without_a_quorum(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "LEADER_WAIT_NS", 0)
+    async with scenario(tmp_path / "other") as other:
+        await other.start(*"abc")
+        await other.register("a", "undated")
+        await other.stop()
+        await other.start("a")
+
+        near = await world.site("near", far=other.line["a"])
+
+        assert near.server._links is not None
+        (link,) = near.server._links._links
+        assert "lost quorum" in link.site.unready_reason
+        assert (link._watch_id, link.site.cluster) == (0, "")
+
+
 async def test_link_to_a_site_on_a_slow_etcd_stays_up(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -172,6 +172,8 @@ class Call:
             name, query.max_stale_ms if query.consistency == "stale" else -1
         )
         found = across.locate(name)
+        if query.is_set("passing") or not found.instances:
+            across.require_sites(name)
         states = [state] if found.includes_here else []
         states += [state.sites[site.name] for site in found.sites]
         return index, found.service, states if found.instances else []

@@ -74,10 +74,10 @@ class CatalogView:
         return name != OWN_SERVICE and not self._across.catalog.shows(name)
 
     def awaits_site(self, name: str) -> bool:
-        """Return True if the name refers to a remote site whose data has not been received yet."""
-        if not self._across.catalog.shows(name):
+        """Return True if the name cannot be resolved until a remote site has been copied."""
+        if name == OWN_SERVICE or not self._across.catalog.shows(name):
             return False
-        return any(not site.cluster for site in self._across.locate(name).sites)
+        return bool(self._across.missing_sites(name))
 
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change.

@@ -115,7 +115,7 @@ class ZoneData(Protocol):
         ...
 
     def awaits_site(self, name: str) -> bool:
-        """Return True if the name refers to a remote site whose data has not been received yet."""
+        """Return True if the name cannot be resolved until a remote site has been copied."""
         ...
 
     def hides(self, name: str) -> bool:
@@ -214,7 +214,11 @@ class Zone:
         return ZoneAnswer(SERVFAIL, is_ours=False)
 
     def _names_unreached_site(self, names: tuple[str, ...]) -> bool:
-        return self._has_sites and any(map(self._known.awaits_site, names))
+        if not self._has_sites:
+            return False
+        # A DNS name can have several meanings, and the first registered one decides the answer.
+        registered = next((name for name in names if self._known.service(name)), None)
+        return any(map(self._known.awaits_site, names if registered is None else [registered]))
 
     @property
     def may_deny(self) -> bool:

@@ -265,6 +265,7 @@ class CatalogView:
         """Encode one application, or return None if it has no instances."""
         shown = await self._service(service)
         if shown is None:
+            self._reads.require_sites(service)
             return None
         encoded = await shown.application(form)
         return encoded if form == "xml" else [b'{"application":', *encoded, b"}"]
@@ -318,6 +319,8 @@ class CatalogView:
                     instances.append(shown.one(key, form))
             if instances:
                 parts.append(await application(app, instances, form))
+        if not parts:
+            self._reads.require_sites(*filter(self._reads.catalog.shows, sorted(names)))
         return await applications(revision, counts, parts, form)
 
     async def _each(

@@ -172,11 +172,13 @@ class NacosApi(HttpApi[_Route]):
 
     async def _service_info(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
+        hosts.require_sites()
         info = hosts.service_info(given.clusters, given.healthy_only)
         return info | {"name": given.name().grouped, "cacheMillis": POLL_MS}
 
     async def _hosts(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
+        hosts.require_sites()
         return hosts.hosts(given.cluster_name, given.healthy_only)
 
     async def _all_hosts(self, given: NacosParameters) -> list[ListedHost]:

@@ -163,6 +163,10 @@ class HostList:
         """Whether ``prepare`` must be awaited before the hosts are read."""
         return not self.is_current and is_large(self._rows())
 
+    def require_sites(self) -> None:
+        """Raise ``MissingSites`` if a missing site may have the only usable hosts."""
+        self.reads.require_sites(*self.services)
+
     async def prepare(self) -> None:
         """Encode the changed hosts of a large service in time slices.
 

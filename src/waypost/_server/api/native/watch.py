@@ -112,12 +112,13 @@ class NativeWatch:
 class NativeWatches:
     """The open watches of one connection, keyed by watch id."""
 
-    __slots__ = ("_connection", "_node", "_open", "_usage", "_was_limited")
+    __slots__ = ("_connection", "_node", "_open", "_opened_ns", "_usage", "_was_limited")
 
     def __init__(self, connection: "NativeConnection", node: Node) -> None:
         self._connection = connection
         self._node = node
         self._open: dict[int, NativeWatch] = {}
+        self._opened_ns = node.clock()
         self._usage: Usage | None = None
         self._was_limited = False
 
@@ -155,6 +156,10 @@ class NativeWatches:
         if not is_partial:
             _require_watching(reads, principal, service)
         self._node.admit("watch")
+        since = self._resume_at(watch)
+        # A resuming client without remote instances has nothing to lose.
+        if service != ALL and (watch.holds_other_sites or not watch.since):
+            _require_sites(reads.across_sites(), service, watch)
         if watch_id in self._open:
             raise Invalid(
                 f"A watch with id {watch_id} is already open. Use a different id.", field="id"
@@ -177,7 +182,7 @@ class NativeWatches:
             may_be_ahead=bool(self._node.native_addresses),
             holds_other_sites=watch.holds_other_sites,
         )
-        native.watcher = native.reads.begin_watch(service, native, watch.since, options)
+        native.watcher = native.reads.begin_watch(service, native, since, options)
         # Check a separate permission before sending weights. The name 'orders.b' can mean the
         # service 'orders' at site b or the unrelated service 'b/orders'. A grant for 'orders'
         # allows watching that name, but must not expose the load data of 'b/orders'.
@@ -194,6 +199,20 @@ class NativeWatches:
             request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
             native.consumer = Consumer(lambda: self._own_service() or consumer, request_sample)
             self._node.observers.consumers.add(service, native.consumer)
+
+    def _resume_at(self, watch: wire.Watch) -> int:
+        """Return the revision after which a watch can resume, or 0 if it needs a snapshot.
+
+        A client may have seen a revision before this node started which the node did not have when
+        it started. If the data directory was replaced with an old copy, the log has since reused
+        that revision for other changes.
+        """
+        startup = self._node.startup
+        is_from_before = watch.since_age_ms * 1_000_000 > self._opened_ns - startup.started_ns
+        if is_from_before and watch.since > startup.revision:
+            self._node.note_seen_by_client(watch.since)
+            return 0
+        return watch.since
 
     def _own_service(self) -> str:
         """Return the first service that this client registered, or "" if there is none."""
@@ -238,6 +257,12 @@ class NativeWatches:
     def end_all(self) -> None:
         for watch_id in list(self._open):
             self.end(watch_id)
+
+
+def _require_sites(reads: ReadView, name: str, watch: wire.Watch) -> None:
+    """Raise ``MissingSites`` if the first snapshot would lack the instances of a missing site."""
+    if watch.holds_other_sites or reads.catalog.service(name) is None:
+        reads.require_sites(name, ages_ms=watch.site_ages_ms)
 
 
 def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:

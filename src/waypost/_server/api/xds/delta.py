@@ -60,6 +60,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
             if not request.subscribe and request.kind in FULL_STATE_KINDS:
                 subscription.begin_wildcard(self._source)
             self._remember(subscription, request.initial)
+            subscription.inherit(request.initial)
             return None
         refusal = subscription.settle(request.nonce, request.error)
         self._unsubscribe(subscription, request.unsubscribe)
@@ -105,6 +106,8 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX:
                 break
+            if subscription.withholds(self._source, name):
+                continue
             resource = subscription.refresh(self._source, name)
             before = subscription.sent.pop(name, None)
             if resource is not None:

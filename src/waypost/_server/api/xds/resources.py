@@ -208,7 +208,12 @@ _ENCODERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignmen
 class ResourceCache:
     """A node's cache of encoded resources, shared by all streams."""
 
-    def __init__(self, catalog: Callable[[], CatalogReader]) -> None:
+    def __init__(
+        self,
+        catalog: Callable[[], CatalogReader],
+        missing_sites: Callable[[ServiceName], Collection[str]] = lambda _: (),
+    ) -> None:
+        self._missing_sites = missing_sites
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
         self._warned: set[ServiceName] = set()
@@ -270,6 +275,11 @@ class ResourceCache:
             ):
                 cached[kind, name] = found
         return found
+
+    def awaits_site(self, name: str) -> bool:
+        """Return True if the endpoints are unknown until a remote site has been copied."""
+        service = service_of(name)
+        return bool(service and self._missing_sites(service))
 
     def _endpoints(self, name: str) -> Resource:
         service, catalog = service_of(name), self._catalog()
@@ -342,6 +352,10 @@ class FilteredResources:
         if service and not self._catalog().shows(service):
             return encode_resource(kind, name, service, ())
         return self._whole.find(kind, name)
+
+    def awaits_site(self, name: str) -> bool:
+        """Return True if the endpoints are unknown until a remote site has been copied."""
+        return self._whole.awaits_site(name) and self._catalog().shows(service_of(name))
 
     def lists(self, name: str) -> bool:
         """Return True if a wildcard subscription includes this name."""

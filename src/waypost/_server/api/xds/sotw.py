@@ -64,6 +64,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
         if subscription is None:
             subscription = self._subscriptions[request.kind] = _SotwSubscription(request.kind)
             self._set_names(subscription, request.names)
+            subscription.inherit(request.names if request.version else ())
             return None
         refusal = subscription.settle(request.nonce, request.error)
         subscription.has_responded = subscription.has_responded or bool(request.nonce)
@@ -111,6 +112,8 @@ class SotwStream(XdsStream[_SotwSubscription]):
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX and not is_whole:
                 break
+            if subscription.withholds(self._source, name):
+                continue
             resource = subscription.refresh(self._source, name)
             before = sent.get(name)
             if resource is None:

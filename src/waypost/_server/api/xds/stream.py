@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from waypost._server.api.xds.names import name_of, service_of
-from waypost._server.api.xds.resources import CDS, IN_ORDER, Kind, Resource
+from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, Kind, Resource
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -71,6 +71,10 @@ class Source(Protocol):
         """Return the resource with this name, or None if the name is invalid."""
         ...
 
+    def awaits_site(self, name: str) -> bool:
+        """Return True if the endpoints are unknown until a remote site has been copied."""
+        ...
+
     def lists(self, name: str) -> bool:
         """Return True if a wildcard subscription includes this name."""
         ...
@@ -107,6 +111,7 @@ class Subscription(Generic[_Sent]):
 
     __slots__ = (
         "_by_service",
+        "_inherited",
         "_unlisted",
         "_unnamed_size",
         "dirty",
@@ -136,6 +141,8 @@ class Subscription(Generic[_Sent]):
         self._unnamed_size = 0
         """An upper bound on the memory of the dirty names that are not in ``names``."""
         self._by_service: dict[ServiceName, dict[str, None]] = {}
+        self._inherited: dict[str, None] = {}
+        """The names whose endpoints the client has only from an earlier stream."""
         self._unlisted: Iterator[str] = iter(())
         """The names of a wildcard subscription that become dirty when ``dirty`` is empty."""
 
@@ -158,6 +165,20 @@ class Subscription(Generic[_Sent]):
         """The approximate number of bytes that the subscribed and the dirty names use."""
         return self.size + (self._unnamed_size if self.dirty else 0)
 
+    def inherit(self, names: Iterable[str]) -> None:
+        """Record the resources that the client has kept from an earlier stream."""
+        if self.kind == EDS:
+            self._inherited = dict.fromkeys(self.names.keys() & names)
+
+    def withholds(self, source: Source, name: str) -> bool:
+        """Mark a dirty name as clean and return True if the client must keep its own endpoints."""
+        if name in self._inherited:
+            if source.awaits_site(name):
+                del self.dirty[name]
+                return True
+            del self._inherited[name]
+        return False
+
     def drop(self, names: Iterable[str]) -> None:
         """Unsubscribe from the given names.
 
@@ -168,6 +189,7 @@ class Subscription(Generic[_Sent]):
         self.count_unnamed(dropped)
         for name in dropped:
             service = self.names.pop(name)
+            self._inherited.pop(name, None)
             if service is not None:
                 left = self._by_service[service]
                 del left[name]
@@ -217,6 +239,7 @@ class Subscription(Generic[_Sent]):
         Return True if at least one resource was newly marked.
         """
         before = len(self.dirty)
+        self.dirty.update(self._inherited)  # The change may be the first copy of a site.
         for service in services:
             for name in self._by_service.get(service, ()):
                 self.dirty[name] = None

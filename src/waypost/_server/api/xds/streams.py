@@ -74,13 +74,13 @@ class XdsStreams:
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
         across = reads.across_sites()
-        self.cache = ResourceCache(lambda: across.catalog)
+        self.cache = ResourceCache(lambda: across.catalog, across.missing_sites)
         reads.on_site_change(self._touch)
         self._open: dict[OpenStream, None] = {}
         self._stop: Callable[[], None] | None = None
         self._changed: dict[ServiceName, None] = {}
         self._to_wake: dict[OpenStream, None] = {}
-        self._is_in_round = False
+        self._is_in_round = self._is_touched = False
         self._loop = asyncio.get_running_loop()
         self._refusals: set[tuple[Kind, str]] = set()
         self.responses = 0
@@ -181,6 +181,7 @@ class XdsStreams:
         services = dict.fromkeys(names)
         self.cache.forget(services)
         self._changed.update(services)
+        self._is_touched = True
         self._begin_round()
 
     def send_bookmark(self, revision: int) -> None:
@@ -194,7 +195,7 @@ class XdsStreams:
             self._loop.call_soon(scheduler().run, self._round())
 
     def _round(self) -> Iterator[None]:
-        services, self._changed = self._changed, {}
+        services, self._changed, self._is_touched = self._changed, {}, False
         to_wake, self._to_wake = self._to_wake, {}
         for each in list(self._open):
             yield
@@ -218,5 +219,5 @@ class XdsStreams:
 
     def _end_round(self) -> None:
         self._is_in_round = False
-        if self._changed or self._to_wake:
+        if self._is_touched or self._to_wake:
             self._begin_round()

@@ -49,7 +49,7 @@ class Sites:
         """Callbacks that receive the service names whose instances may have changed at any site."""
         for site in self.others.values():
             site.on_change = partial(self.changed, site.name)
-            site.on_first_snapshot = self.merged().watches.look_at_all
+            site.on_first_snapshot = partial(self.changed, site.name, ())
         node.observers.on_services_changed.append(partial(self.changed, own_name))
         node.problems.add(self._problems)
 

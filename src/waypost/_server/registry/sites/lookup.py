@@ -8,7 +8,7 @@ resolves to the instances at site b, unless a service has that exact name.
 Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry
+from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.sites.site import Site
 from waypost.model import (
     AS_OF_KEY,
@@ -74,6 +75,27 @@ class Lookups:
             if found.instances:  # Don't cache unknown names, because their number is unbounded.
                 self._cache[name] = found
         return found
+
+    def missing(self, name: ServiceName, ages_ms: Mapping[str, int] | None = None) -> list[Site]:
+        """Return the disconnected sites of a name if its lookup must not replace a client's cache.
+
+        That is the case if the lookup has no usable instance and a site has not been copied yet. It
+        is also the case if the lookup has no current instance and the client has newer data from a
+        site. ``ages_ms`` contains the age of the client's data from each site.
+        """
+        down = [site for site in self.sites.values() if site.unready_reason or not site.cluster]
+        if not down:
+            return []
+        found = self.find(name)
+        if found.service != name:  # The name selects one site.
+            down = [site for site in down if site in found.sites]
+        usable = filter(is_resolvable, found.instances.values() if found.instances else ())
+        # A client learns only after a delay that a link is down, so it underestimates the age.
+        if ages_ms and any(
+            site.age_ms > ages_ms.get(site.name, site.age_ms) + CUT_OFF_MS for site in down
+        ):
+            return down if all(AS_OF_KEY in each.instance.meta for each in usable) else []
+        return [] if all(site.cluster for site in down) or next(usable, None) else down
 
     def forget(self, names: Iterable[ServiceName]) -> None:
         self.version += 1

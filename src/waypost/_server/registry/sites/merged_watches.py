@@ -18,7 +18,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.scheduler import scheduler
 from waypost._server.registry.sites.lookup import Lookups
-from waypost.model import ServiceName, resolvable
+from waypost.model import ServiceName
 
 RETRY_S: Final = 0.05
 """The delay before retrying a snapshot that could not be sent to a watcher.
@@ -55,7 +55,6 @@ class MergedWatches:
         if not names:
             return begin_here(reader)
         merging = _MergingReader(reader, names, self._lookups, options.shows, self._revision)
-        merging.holds_other_sites = options.holds_other_sites
         merging.watcher = begin_here(merging)
         merging.has_begun = True
         for name in names:
@@ -80,9 +79,6 @@ class MergedWatches:
             if name in self._by_name:
                 self._outdated |= self._by_name[name]
                 self._plan_round()
-
-    def look_at_all(self) -> None:
-        self.changed(self._by_name)
 
     def _plan_round(self) -> None:
         if self._round is None:
@@ -131,8 +127,6 @@ class _MergingReader:
         A resuming client needs a snapshot, because its revision reflects only changes at the local
         site.
         """
-        self.holds_other_sites = False
-        """Whether the client reported that its cache contains instances from remote sites."""
         self._sent: dict[ServiceName, int] = {}
         """The result of ``_versions`` when the last snapshot was sent."""
 
@@ -141,9 +135,6 @@ class _MergingReader:
         return self._reader.is_slow
 
     def send_snapshot(self, revision: int, records: Records | None = None) -> None:  # noqa: ARG002
-        if self.is_resuming and self.holds_other_sites and self._may_know_more():
-            self._reader.send_bookmark(revision)
-            return
         self.is_resuming, self._sent = False, self._versions()
         shown = filter(self._shows, self.names)
         found = {name: self._lookups.find(name).instances for name in shown}
@@ -183,14 +174,3 @@ class _MergingReader:
             for name, each in found.items()
             if not each.is_plain or not self._shows(name)
         }
-
-    def _may_know_more(self) -> bool:
-        """Return True if the client's cached instances may be more complete than this node's data.
-
-        This is the case if the node has no usable instances and is still waiting for the first
-        snapshot from a remote site.
-        """
-        if all(site.cluster for site in self._lookups.sites.values()):
-            return False
-        found = (self._lookups.find(name).instances for name in self.names)
-        return not any(each and resolvable(each.values()) for each in found)

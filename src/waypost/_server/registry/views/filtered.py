@@ -5,7 +5,7 @@ that something changed, but not which service or key.
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
@@ -98,6 +98,12 @@ class FilteredView(ReadView):
     def locate(self, name: ServiceName) -> Location:
         self.across_sites().catalog.require(name)
         return self._whole.locate(name)
+
+    def missing_sites(
+        self, name: ServiceName, ages_ms: Mapping[str, int] | None = None
+    ) -> list[str]:
+        self.catalog.require(name)
+        return self._whole.missing_sites(name, ages_ms)
 
     def checksum(self, name: ServiceName) -> int:
         self.across_sites().catalog.require(name)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.wire import Resolve, Services, ServiceSummary
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.chunking import cooperatively
@@ -229,6 +230,15 @@ class ReadView(ABC):
         """Return the sites that a service name resolves to. Remote sites must be configured."""
 
     @abstractmethod
+    def missing_sites(
+        self, name: ServiceName, ages_ms: Mapping[str, int] | None = None
+    ) -> list[str]:
+        """Return the sites without whose data a name cannot be resolved (see ``Lookups.missing``).
+
+        The result is always empty for a view of one site.
+        """
+
+    @abstractmethod
     def checksum(self, name: ServiceName) -> int:
         """Return a checksum of a service's instances across sites.
 
@@ -259,10 +269,33 @@ class ReadView(ABC):
         await self.make_fresh(request)
         if request.consistency == "linearizable":
             await self.catch_up(request.service)
+        self.require_sites_for(request)
         known = self.catalog.service(request.service) is not None
         revision, age_ms = self.revision, self.age_ms_of(request.service, request.max_stale_ms)
         rows = await self.select_rows(request.service, request.query)
         return Resolution(revision, age_ms, self.source, known, rows)
+
+    def require_sites(self, *names: ServiceName, ages_ms: Mapping[str, int] | None = None) -> None:
+        """Raise ``MissingSites`` if none of the names can be resolved without a missing site."""
+        missing = [self.missing_sites(name, ages_ms) for name in names]
+        if missing and all(missing):
+            raise MissingSites(
+                f"This node cannot resolve {names[0]!r}, because it has no current data from site "
+                f"{' or '.join(missing[0])}. Try another node, or run 'waypost status' to see why "
+                "the link is down.",
+                ",".join(missing[0]),
+            )
+
+    def require_sites_for(self, request: Resolve) -> None:
+        """Raise ``MissingSites`` if the result of a request would lack a missing site's instances.
+
+        Unhealthy instances can be listed regardless, because operators need to see them.
+        """
+        service, health = request.service, request.query.health
+        if health in ("resolvable", "passing") or (
+            health == "any" and self.catalog.service(service) is None
+        ):
+            self.require_sites(service, ages_ms=request.site_ages_ms)
 
     async def make_fresh(self, request: Resolve) -> None:
         """Wait until the view is as fresh as a request requires, or raise ``TooStale``."""

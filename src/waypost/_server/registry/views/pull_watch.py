@@ -100,6 +100,10 @@ async def follow(
     reads.admit("watch")
     if not await reads.has_reached(since):
         since = 0
+    # A stream starts with a snapshot of its services, which would replace the client's copy.
+    for name in only:
+        if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
+            reads.require_sites(name)
     sees_by = principal is not None and principal.may_operate(service)
     with share_of(None if principal is None else principal.usage, "event streams", FEEDS_MAX):
         feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))

@@ -1,7 +1,7 @@
 """Unfiltered read views of this site, of another site, and of all sites merged."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from waypost._protocol import wire
 from waypost._server.catalog.rows import Row
@@ -174,6 +174,13 @@ class LocalView(ReadView):
     def locate(self, name: ServiceName) -> Location:
         return self._require_sites().find(name)
 
+    def missing_sites(
+        self,
+        name: ServiceName,  # noqa: ARG002
+        ages_ms: Mapping[str, int] | None = None,  # noqa: ARG002
+    ) -> list[str]:
+        return []
+
     def checksum(self, name: ServiceName) -> int:
         return self._require_sites().checksum(name)
 
@@ -244,6 +251,15 @@ class MergedView(LocalView):
     @property
     def catalog(self) -> CatalogReader:
         return self._merged.catalog
+
+    def missing_sites(
+        self, name: ServiceName, ages_ms: Mapping[str, int] | None = None
+    ) -> list[str]:
+        return [site.name for site in self._merged.lookups.missing(name, ages_ms)]
+
+    def resolve_encoded(self, request: wire.Resolve) -> bytes | None:
+        self.require_sites_for(request)
+        return super().resolve_encoded(request)
 
     def begin_watch(
         self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions

@@ -33,7 +33,7 @@ from waypost._server.sync.entries import MARK, BackendEntry
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownService
-from waypost.model import InstanceId, Record, ServiceName, is_pickable, validate_instance
+from waypost.model import InstanceId, Query, Record, ServiceName, is_pickable, validate_instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 CONNECT_S: Final = 3.0
@@ -96,7 +96,8 @@ class WaypostBackend(Backend):
         The node's data may then be stale, and syncing from it could revert newer changes in the
         target registry.
         """
-        request = wire.encode(wire.Resolve(MARK, consistency="linearizable"))
+        # Only the barrier matters, and a filter for this state never depends on a remote site.
+        request = wire.encode(wire.Resolve(MARK, Query("starting"), "linearizable"))
         with suppress(Denied):
             async with asyncio.timeout(TIMEOUT_S):
                 await self._connection.request(wire.RESOLVE, request)
