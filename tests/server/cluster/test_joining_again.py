@@ -2,16 +2,18 @@
 
 import asyncio
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from tests.server.cluster.nodes import World, scenario
 
 from waypost._protocol.wire import ClusterRequest
-from waypost._server.cluster import peer_health
+from waypost._server.cluster import peer_health, snapshot_transfer
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.snapshot_transfer import SnapshotSender
+from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
 
 
@@ -131,6 +133,37 @@ async def test_nodes_join_from_a_snapshot_that_was_taken_before_the_recovery(
         await world.stop()
         await world.start("a", "d", seeds=(world.line["a"],))
         await world.holds_all("d")
+
+
+def flip_a_bit(path: Path) -> None:
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "damage"), [(1, flip_a_bit), (2, flip_a_bit), (2, Path.unlink)]
+)
+async def test_damaged_snapshot_is_reported_and_replaced_when_a_node_needs_it(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    snapshots: int,
+    damage: Callable[[Path], None],
+) -> None:
+    monkeypatch.setattr(state_snapshots, "_PAUSE_S", 0)
+    monkeypatch.setattr(snapshot_transfer, "RESEND_DELAYS_S", (0.02,))
+    async with scenario(tmp_path) as world:
+        await world.start("a", initial_cluster={})
+        for instance_id in ("before", "later")[:snapshots]:
+            await world.register("a", instance_id)
+            await take_snapshot(world, "a")
+        damage(max((tmp_path / "a").glob("snap-*.snap")))
+
+        await world.start("d", seeds=(world.line["a"],), follows_only=True)
+
+        await world.holds_all("d")
+        assert "The latest snapshot is unreadable" in caplog.text
 
 
 async def test_a_recovered_cluster_reports_one_cluster_id(tmp_path: Path) -> None:

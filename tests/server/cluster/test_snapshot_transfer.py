@@ -38,7 +38,7 @@ class World:
             writer.add(chunk)
         writer.finish()
         self.src, self.content = nid, b"".join(chunks)
-        self.sending = SnapshotSender(store, self._to_taker, self._sent, str)
+        self.sending = SnapshotSender(store, self._to_taker, self._sent, pytest.fail, str)
 
     async def send_part(self, chunks: int) -> None:
         """Start a transfer, and break the connection after the given number of chunks."""

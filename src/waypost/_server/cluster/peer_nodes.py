@@ -75,7 +75,7 @@ class Cluster:
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self.membership = Membership(me, engine, self.peers, self.calls, self.security, clock=clock)
         self._snapshot_sender = SnapshotSender(
-            snapshots, self.peers.send, engine.snapshot_sent, self.name_of
+            snapshots, self.peers.send, engine.snapshot_sent, engine.snapshot_damaged, self.name_of
         )
         self._snapshot_receiver = SnapshotReceiver(
             snapshots, self.peers.send, engine.snapshot_staged, self.name_of

@@ -26,7 +26,7 @@ from typing import Final
 
 from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
-from waypost._consensus.storage.snapshots import SnapshotStore, SnapshotWriter
+from waypost._consensus.storage.snapshots import SnapshotStore, SnapshotWriter, StoredSnapshot
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     STREAM_BEGIN,
@@ -87,12 +87,21 @@ class SnapshotSender:
     """The outgoing snapshot transfers of this node, at most one per peer."""
 
     def __init__(
-        self, store: SnapshotStore, send: Send, on_sent: Sent, name_of: Callable[[int], str]
+        self,
+        store: SnapshotStore,
+        send: Send,
+        on_sent: Sent,
+        on_damaged: Callable[[str], None],
+        name_of: Callable[[int], str],
     ) -> None:
+        """Create a sender. ``on_damaged`` receives the reason if the snapshot cannot be read."""
         self._name_of = name_of
         self._store = store
         self._send = send
         self._on_sent = on_sent
+        self._on_damaged = on_damaged
+        self._verifying = asyncio.Lock()
+        """Held while a thread verifies the snapshots, because the store is not thread-safe."""
         self._transfers: dict[int, _OutgoingSnapshot] = {}
         self._last_stream = 0
         self._attempts: dict[int, tuple[int, int]] = {}
@@ -106,7 +115,7 @@ class SnapshotSender:
         if nid in self._transfers:
             return
         self._last_stream += 1
-        out = _OutgoingSnapshot(self._store, self._send, nid, self._name_of(nid), self._last_stream)
+        out = _OutgoingSnapshot(self._send, nid, self._name_of(nid), self._last_stream)
         self._transfers[nid] = out
         out.task = asyncio.get_running_loop().create_task(self._run(out, index, epoch))
 
@@ -118,7 +127,7 @@ class SnapshotSender:
         ok = False
         try:
             await out.pause(RESEND_DELAYS_S[attempts])
-            ok = await out.run(epoch)
+            ok = await out.run(await self._newest(index), epoch)
         except (WaypostError, OSError) as error:
             log.warning("Failed to send a snapshot to node %s: %s", self._name_of(out.nid), error)
         finally:
@@ -126,6 +135,23 @@ class SnapshotSender:
         if out.is_unanswered:
             self._attempts.pop(out.nid, None)  # The peer is down. Do not delay it when it returns.
         self._on_sent(out.nid, index, ok)
+
+    async def _newest(self, index: int) -> StoredSnapshot:
+        """Return the newest snapshot, or report damage and raise if it does not cover ``index``.
+
+        An older snapshot would not help the peer, because the entries after it are no longer sent.
+        """
+        try:
+            async with self._verifying:
+                found = await asyncio.to_thread(self._store.newest)
+        except WaypostError as error:
+            why = error.message
+        else:
+            if found is not None and found.snap.index >= index:
+                return found
+            why = f"the file for index {index} is damaged"
+        self._on_damaged(why)
+        raise CorruptData("This node's snapshot is unreadable. The node will send a new one.")
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a frame from a receiver."""
@@ -156,11 +182,10 @@ class SnapshotSender:
 class _OutgoingSnapshot:
     """The sender's side of one transfer."""
 
-    def __init__(self, store: SnapshotStore, send: Send, nid: int, name: str, stream: int) -> None:
+    def __init__(self, send: Send, nid: int, name: str, stream: int) -> None:
         self.nid, self._name = nid, name
         self.stream = stream
         self.task: asyncio.Task[None]
-        self._store = store
         self._send = send
         self._progress = asyncio.Event()
         self._wanted = -1
@@ -184,16 +209,11 @@ class _OutgoingSnapshot:
             async with asyncio.timeout(seconds):
                 await self._progress.wait()
 
-    async def run(self, epoch: Epoch) -> bool:
+    async def run(self, found: StoredSnapshot, epoch: Epoch) -> bool:
         """Send the snapshot and wait until the receiver acknowledges it.
 
         Return False if the receiver declines the offer, and raise an error if the transfer fails.
         """
-        found = await asyncio.to_thread(self._store.newest)
-        if found is None:
-            raise CorruptData(
-                "This node has no intact snapshot. The next snapshot that it writes will be sent."
-            )
         snap, chunks = found.snap, found.chunks
         ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
         # A snapshot from before a disaster recovery is part of the recovered log, but it records an

@@ -342,6 +342,12 @@ class MemberEngine:
         if not self._is_stopping:
             self._feed(self._member.snapshot_sent, nid, index, ok=ok)
 
+    def snapshot_damaged(self, why: str) -> None:
+        """Replace the latest snapshot, which a peer needs but which can no longer be read."""
+        if not self._is_stopping:
+            self._snapshots.mark_damaged(why)
+            self._maybe_snapshot()
+
     def snapshot_staged(self, src: int, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Handle a snapshot from node ``src`` that has been received and stored durably."""
         if not self._is_stopping:

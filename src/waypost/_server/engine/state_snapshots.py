@@ -8,6 +8,7 @@ Invariants:
 
 - The log is only truncated up to an intact snapshot.
 - At most one snapshot is being written or loaded at any time.
+- A snapshot that failed or is found damaged is written again, even if the log has not grown.
 """
 
 import asyncio
@@ -125,16 +126,22 @@ class OwnSnapshots:
         self._compacted = 0
         self._staged: list[bytes] | None = None
         self._failure = ""
-        """The reason why the latest snapshot failed, or "" if it succeeded."""
+        """The message that explains why a new snapshot is needed, or "" if none is needed."""
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield a problem if the latest snapshot failed."""
+        """Yield a problem if the latest snapshot failed or is damaged."""
         if self._failure:
-            message = (
-                f"The latest snapshot failed, so the log keeps growing ({self._failure}). Check "
-                "the free space and the permissions of the data directory."
+            yield NodeProblem("SnapshotFailing", "error", self._failure)
+
+    def mark_damaged(self, why: str) -> None:
+        """Make a new snapshot due, because the latest one can no longer be read."""
+        if not self._failure:
+            self._failure = (
+                "The latest snapshot is unreadable, so other nodes cannot catch up from this node "
+                f"until it has written a new one ({why}). Check the disk."
             )
-            yield NodeProblem("SnapshotFailing", "error", message)
+            # The problem often ends before the list of problems would log it.
+            log.error("%s", self._failure)
 
     @property
     def is_writing(self) -> bool:
@@ -195,8 +202,13 @@ class OwnSnapshots:
             return
         # The log is still complete, so a failed snapshot wastes space but loses no data.
         error = task.exception()
-        self._failure = "" if error is None else str(error) or repr(error)
-        if self._failure:
+        self._failure = ""
+        if error is not None:
+            self._failure = (
+                "The latest snapshot failed, so the log keeps growing "
+                f"({str(error) or repr(error)}). Check the free space and the permissions of the "
+                "data directory."
+            )
             delay_s = max(RETRY_S, _RETRY_FACTOR * (time.monotonic() - self._began_s))
             self._rests_until_s = time.monotonic() + delay_s
             if self._retry is not None:
