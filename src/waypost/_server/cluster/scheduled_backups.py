@@ -2,12 +2,16 @@
 
 Old backups are deleted only after a new one has been verified. Backups of other clusters or nodes
 are never deleted.
+
+Backups that are dated in the future are pruned separately. They must not displace new backups, but
+they cannot be deleted either, because the clock may be wrong now instead of when they were saved.
 """
 
 import asyncio
 import logging
 import os
 import time
+from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -37,11 +41,14 @@ at most 27 files.
 """
 
 
-def worth_keeping(times: list[datetime]) -> set[datetime]:
+def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
+    """Apply ``RETENTION`` to the backups up to ``now``, and separately to the later ones."""
+    past = {each for each in times if each <= now}
     retained: set[datetime] = set()
-    for period, count in RETENTION.items():
-        newest = {each.strftime(period): each for each in sorted(times)}
-        retained.update(list(newest.values())[-count:])
+    for group in (past, set(times) - past):
+        for period, count in RETENTION.items():
+            newest = {each.strftime(period): each for each in sorted(group)}
+            retained.update(list(newest.values())[-count:])
     return retained
 
 
@@ -113,14 +120,18 @@ class ScheduledBackups:
         found, contents = inspect_snapshot(part)
         if found.damage or contents is None:
             raise CorruptData(f"The backup cannot be read back ({found.damage}). Check the disk.")
-        newest = part.rename(self._folder / f"{self._prefix}{datetime.now(UTC):{_STAMP}}.snap")
+        now = datetime.now(UTC)
+        part.rename(self._folder / f"{self._prefix}{now:{_STAMP}}.snap")
         sync_to_disk(self._folder)
         known = self._known()
-        for each in known.keys() - worth_keeping(list(known)):
-            # Never delete the backup that was just saved. If the system clock was set back, its
-            # timestamp can be older than those of earlier backups.
-            if known[each] != newest:
-                known[each].unlink()
+        for each in known.keys() - worth_keeping(known, now):
+            known[each].unlink()
+        if (latest := max(known, default=now)) > now:
+            log.warning(
+                "The backup %s is dated in the future, so it is not the newest one. Correct this "
+                "node's clock, or delete the backups with wrong dates.",
+                known[latest],
+            )
 
     def _metrics(self) -> list[Metric]:
         return [
