@@ -24,6 +24,8 @@ class EtcdServer:
         self.endpoint = f"{scheme}://127.0.0.1:{free_ports(1)[0]}"
         self.peer = f"http://127.0.0.1:{free_ports(1)[0]}"
         self.cluster = f"{name}={self.peer}"
+        self.login: tuple[str, ...] = ()
+        """The options with which ``ctl`` logs in, once a test has enabled authentication."""
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, *, wait: bool = True) -> "EtcdServer":
@@ -59,8 +61,9 @@ class EtcdServer:
         _wait(lambda: b"OK" in self.ctl("put", "--", "probe", "1", check=False))
 
     def ctl(self, *arguments: str, check: bool = True) -> bytes:
+        options = (*self.login, *arguments)
         done = subprocess.run(
-            ["etcdctl", f"--endpoints={self.endpoint}", "--command-timeout=2s", *arguments],
+            ["etcdctl", f"--endpoints={self.endpoint}", "--command-timeout=2s", *options],
             env=ETCDCTL,
             capture_output=True,
             check=False,

@@ -12,6 +12,7 @@ from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine.etcd.restores import read_registry_id
+from waypost._server.interop.etcd import client as etcd_client
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.diagnostics.monitor import Monitor
 from waypost.errors import CorruptData
@@ -69,6 +70,28 @@ async def test_rollback_of_the_files_stops_a_running_node_and_every_later_one(
     with pytest.raises(CorruptData, match="--accept-data-loss"):
         async with member(settings, "b"):
             pass
+
+
+async def test_running_node_logs_in_again_and_names_the_restore(
+    server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a restore, etcd 3.4.23 blocks calls with an earlier token instead of rejecting them."""
+    server.ctl("user", "add", "root:top")
+    server.ctl("user", "grant-role", "root", "root")
+    async with member(settings_of(server)) as a:
+        for number in range(30):  # The restored etcd must not reach the token's Raft index.
+            await a.register(number)
+    server.ctl("auth", "enable")
+    server.login = ("--user=root:top",)
+    settings = EtcdSettings(endpoints=(server.endpoint,), user="root", password="top")
+    async with member(settings) as a:
+        server.ctl("snapshot", "save", str(tmp_path / "backup"))
+        await a.register(30)
+        monkeypatch.setattr(etcd_client, "CALL_S", 0.2)
+        await asyncio.to_thread(server.restore, tmp_path / "backup")
+
+        await until(lambda: bool(a.failures))
+        assert "restored from a backup" in str(a.failures[0])
 
 
 async def test_ordinary_restart_of_etcd_is_not_taken_for_a_restore(server: EtcdServer) -> None:

@@ -313,11 +313,13 @@ class EtcdClient:
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
         """Return True if the call failed because etcd rejected the auth token.
 
-        A rejected token is also discarded, so that the next call fetches a new token.
+        A rejected token is also discarded, so that the next call fetches a new token. The same
+        happens after a timeout. A token contains a Raft index, and etcd blocks the call until it
+        has applied that index, which may never happen after a restore has reset the index.
         """
         message = call.details() or ""
         is_refused = "invalid auth token" in message or "auth store is old" in message
-        if is_refused and self._token == token:
+        if (is_refused or call.code().name == "DEADLINE_EXCEEDED") and self._token == token:
             self._token = ""
         return is_refused and bool(token)
 
