@@ -1,5 +1,6 @@
 """Cluster time resumes from the log, and advances with the current leader's clock."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -44,6 +45,32 @@ def test_time_is_recorded_hourly_and_after_a_jump_while_a_token_can_expire() -> 
     assert not is_due(200_000)
     assert is_due(300_000, jump_ms=-(10**9))
     assert is_due(RECORD_EVERY_MS)
+
+
+def test_correction_is_recorded_at_once_but_the_same_jump_is_not_repeated() -> None:
+    catalog, wall_ms = Catalog(), [10**12 - 10**9]
+    catalog.now_ms = catalog.wall_ms = 10**12
+    catalog.identities.next_end_ms = 2 * 10**12
+    clock = ClusterClock(lambda: wall_ms[0])
+    assert clock.take_record_due(catalog, 0)
+    assert not clock.take_record_due(catalog, MS)
+    catalog.wall_ms = wall_ms[0]
+
+    wall_ms[0] = 10**12
+
+    assert clock.take_record_due(catalog, 2 * MS)
+
+
+@pytest.mark.parametrize(
+    ("error_before_ms", "error_after_ms"), [(-(10**9), 0), (-(10**9), -(10**9)), (10**9, 10**9)]
+)
+def test_downtime_is_right_if_a_wrong_clock_stays_wrong_or_catches_up(
+    error_before_ms: int, error_after_ms: int
+) -> None:
+    catalog = Catalog()
+    catalog.now_ms, catalog.wall_ms = 10**12, 10**12 + error_before_ms
+
+    assert ClusterClock(lambda: 10**12 + 700 + error_after_ms).read(catalog, 0) == 10**12 + 700
 
 
 def test_downtime_is_measured_from_a_snapshot() -> None:

@@ -3,7 +3,9 @@
 Tokens and invites expire in cluster time. It starts out as Unix time, never decreases, and advances
 with the monotonic clock of every running node. A leader change therefore loses no time, and a jump
 of a wall clock has no effect. A node that starts takes the time from a running peer. If all nodes
-were down, the first leader uses its wall clock to measure the time since the latest entry.
+were down, the first leader uses its wall clock to measure the time since the latest entry. That
+measurement never moves cluster time from behind the wall clock to ahead of it, because the entry
+may have been written under a clock that was in the past and has since been corrected.
 
 Session leases do not use cluster time, so an outage does not expire them.
 """
@@ -49,7 +51,7 @@ class ClusterClock:
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
         self._time: ClusterTime | None = None
-        self._recorded_ms = 0
+        self._recorded_ms = self._recorded_wall_ms = 0
 
     @property
     def is_running(self) -> bool:
@@ -62,7 +64,9 @@ class ClusterClock:
             return self.stamp(catalog, now_ns)
         if not catalog.wall_ms:
             return catalog.now_ms or self._wall_ms()
-        return catalog.now_ms + max(0, self._wall_ms() - catalog.wall_ms)
+        wall_ms = self._wall_ms()
+        estimate_ms = catalog.now_ms + max(0, wall_ms - catalog.wall_ms)
+        return min(estimate_ms, wall_ms) if catalog.now_ms <= wall_ms else estimate_ms
 
     def stamp(self, catalog: Catalog, now_ns: int) -> int:
         """Return the timestamp for a new entry, and start the clock if it is not running."""
@@ -87,17 +91,24 @@ class ClusterClock:
 
     def take_record_due(self, catalog: Catalog, now_ns: int) -> bool:
         """Return True if the leader should write an entry now, only to record the time."""
-        now_ms = self.stamp(catalog, now_ns)
-        if catalog.version < V3 or now_ms - self._recorded_ms < JUMP_MS:
-            return False
-        idle_ms = now_ms - catalog.now_ms
-        has_jumped = abs(self._wall_ms() - catalog.wall_ms - idle_ms) > JUMP_MS
-        if not (has_jumped or idle_ms >= RECORD_EVERY_MS):
+        now_ms, wall_ms = self.stamp(catalog, now_ns), self._wall_ms()
+
+        def has_jumped_since(then_ms: int, then_wall_ms: int) -> bool:
+            return abs((wall_ms - then_wall_ms) - (now_ms - then_ms)) > JUMP_MS
+
+        # With etcd, nodes whose clocks differ would overwrite each other's records without a pause.
+        # A new jump of this node's clock must not wait, because the cluster may stop at any time.
+        is_repeated = now_ms - self._recorded_ms < JUMP_MS and not has_jumped_since(
+            self._recorded_ms, self._recorded_wall_ms
+        )
+        is_old = now_ms - catalog.now_ms >= RECORD_EVERY_MS
+        is_needed = is_old or has_jumped_since(catalog.now_ms, catalog.wall_ms)
+        if catalog.version < V3 or is_repeated or not is_needed:
             return False
         invites = catalog.trust.invites.values()
         if catalog.identities.next_end_ms or any(
             each.until_ms > catalog.now_ms for each in invites
         ):
-            self._recorded_ms = now_ms
+            self._recorded_ms, self._recorded_wall_ms = now_ms, wall_ms
             return True
         return False
