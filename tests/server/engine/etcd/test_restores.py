@@ -72,10 +72,11 @@ async def test_rollback_of_the_files_stops_a_running_node_and_every_later_one(
             pass
 
 
+@pytest.mark.prove
 async def test_running_node_logs_in_again_and_names_the_restore(
     server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a restore, etcd 3.4.23 blocks calls with an earlier token instead of rejecting them."""
+    """After a restore, etcd 3.4.23 blocks a call with an earlier token until its deadline."""
     server.ctl("user", "add", "root:top")
     server.ctl("user", "grant-role", "root", "root")
     async with member(settings_of(server)) as a:

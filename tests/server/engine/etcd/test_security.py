@@ -223,6 +223,31 @@ async def test_concurrent_calls_share_one_login(guarded: EtcdServer) -> None:
     assert _logins(guarded) == before + 1
 
 
+async def test_client_logs_in_again_after_a_timeout(
+    guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a restore, etcd 3.4.23 blocks a call with an earlier token until its deadline.
+
+    The test pauses etcd instead, because a restored etcd may reject the token at the deadline.
+    """
+    request = rpc.range_request(b"/mine/x")
+    with closing(EtcdClient(_user(guarded))) as client:
+        await client.range(request)
+        before = _logins(guarded)
+        with monkeypatch.context() as patch:
+            patch.setattr(etcd_client, "CALL_S_MAX", 0.05)
+            guarded.pause_process()
+            try:
+                with pytest.raises(TimedOut):
+                    await client.txn([], [rpc.get(b"/mine/x")])
+            finally:
+                guarded.go_on()
+
+        await client.range(request)
+
+    assert _logins(guarded) > before
+
+
 async def test_rejected_logins_back_off(
     guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
