@@ -21,6 +21,9 @@ async def take_snapshot(world: World, name: str) -> None:
     """Compact a node's log, so that it must send a snapshot to new nodes."""
     engine = world.up[name].node.engine
     assert isinstance(engine, MemberEngine)
+    # The followers can commit an entry before the leader's own disk has stored it.
+    while engine.member_status.durable < engine.applied:
+        await asyncio.sleep(0.01)
     await engine.snapshot()
 
 
