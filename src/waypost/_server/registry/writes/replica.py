@@ -249,7 +249,8 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     would not detect that change.
     """
     cost = 0
-    for count, commands in enumerate(map(itemgetter(1), items)):
+    for count, item in enumerate(items):
+        commands = item[1]
         if type(commands) is list and commands:
             # The ``ActFor`` of an authenticated write only names its sender.
             cost += sum(map(cost_of, commands)) - (type(commands[0]) is ActFor)
