@@ -312,6 +312,14 @@ class Channel:
     def _use(self, connection: Connection) -> None:
         self._connection = connection
         if connection.welcome.cluster != self.cluster:
+            if self.cluster:
+                log.warning(
+                    "The id of the registry at %s has changed from %s to %s, so the registry may "
+                    "have lost data. Instances that are not registered again will be removed.",
+                    connection.address,
+                    self.cluster,
+                    connection.welcome.cluster,
+                )
             self.cluster = connection.welcome.cluster
             self.seen = 0
         self._leave = self._loop.create_future()

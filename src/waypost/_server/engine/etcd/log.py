@@ -29,6 +29,7 @@ from waypost._server.engine.etcd.layout import (
 )
 from waypost._server.engine.etcd.log_reader import Found, Position, read
 from waypost._server.engine.etcd.restores import (
+    loss_error,
     read_registry_id,
     require_not_restored,
     restore_error,
@@ -312,9 +313,12 @@ class EtcdLog:
                 await (asyncio.sleep(PROBE_S) if is_denied else pause_after(failures))
 
     async def _require_same_log(self) -> None:
-        """Raise ``CorruptData`` if etcd was restored since this node started."""
+        """Raise ``CorruptData`` if etcd was restored or emptied since this node started."""
         client, keys, at = self.client, self.keys, self.position
-        if await read_registry_id(client, keys) != self._registry_id:
+        registry_id = await read_registry_id(client, keys)
+        if registry_id is None:
+            raise loss_error(keys)
+        if registry_id != self._registry_id:
             raise CorruptData(
                 "Another node was started with --accept-data-loss, which gave the registry a new "
                 "cluster id. Restart this node."

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._server.engine.etcd.layout import Init, Keys, LogEntry, SnapshotHead, at, decoded
+from waypost._server.engine.etcd.restores import loss_error
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
@@ -114,7 +115,7 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
     init_kv, head, snap_kv, seal = (each.one for each in response.ranges)
     if not init_kv.create_revision:
         if after is not None:
-            raise CorruptData(f"The registry's log under {keys.prefix} was deleted from etcd.")
+            raise loss_error(keys)
         return None
     init = decoded(init_kv.value, Init, keys.init)
     if seal.create_revision and not head.create_revision:

@@ -7,6 +7,7 @@ appending.
 
 import asyncio
 import hashlib
+import logging
 import secrets
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -27,10 +28,12 @@ from waypost._server.engine.etcd.layout import (
 )
 from waypost._server.engine.etcd.log_reader import Found, chunk_key, read, read_chunks
 from waypost._server.engine.etcd.preflight import check
-from waypost._server.engine.etcd.restores import accept_restore, require_not_restored, restore_error
+from waypost._server.engine.etcd.restores import accept_restore, loss_error, require_not_restored, restore_error
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
+
+log = logging.getLogger("waypost.consensus.etcd")
 
 _ATTEMPTS: Final = 5
 """The maximum number of attempts for each setup step.
@@ -73,6 +76,14 @@ async def find_epoch(
             if accept_restored:
                 await accept_restore(client, keys_of(root, current.cluster, epoch))
             return current.cluster, epoch
+        # A node without a disk cannot distinguish its first start from a loss of etcd's data.
+        log.warning(
+            "Creating a new, empty registry, because the etcd at %s has none under %s. If you "
+            "expected existing data, stop this node, and check --etcd and --etcd-prefix or restore "
+            "etcd from a backup.",
+            client.endpoint,
+            root,
+        )
         cluster = secrets.token_hex(8)
         nid = secrets.randbelow((1 << 32) - 1) + 1
         epoch = Epoch(int(cluster, 16), 1, _ENGINE, {nid: Peer(node, "")}, first=1)
@@ -125,10 +136,7 @@ async def open_epoch(
                 await _compare_state(keys, found.init, state())
             return found
         if held > 1:
-            raise CorruptData(
-                f"The registry's log under {keys.prefix} was deleted from etcd after this node "
-                f"had seen {held} entries. Restore etcd from a backup."
-            )
+            raise loss_error(keys)
         if not held:
             raise Unavailable(
                 f"The log under {keys.prefix} has not been created yet. This node will retry."

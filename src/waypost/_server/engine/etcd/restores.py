@@ -37,6 +37,16 @@ def restore_error(client: EtcdClient, evidence: str) -> CorruptData:
     )
 
 
+def loss_error(keys: Keys) -> CorruptData:
+    """Build the error for an etcd that has lost the whole log."""
+    return CorruptData(
+        f"The registry's log under {keys.prefix} was deleted from etcd, or etcd has lost its "
+        "data. If the nodes have data directories, stop them and run 'waypost cluster recover'. "
+        "Otherwise, restore etcd from a backup, because the next node that starts would create "
+        "an empty registry."
+    )
+
+
 async def require_not_restored(
     client: EtcdClient, keys: Keys, *, version: int = 0, revision: int = 0
 ) -> None:
@@ -102,10 +112,13 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
 
 
-async def read_registry_id(client: EtcdClient, keys: Keys) -> str:
-    """Return the id that the registry got when a restore was accepted, or "" if there was none."""
+async def read_registry_id(client: EtcdClient, keys: Keys) -> str | None:
+    """Return the id that the registry got when a restore was accepted, or "" if there was none.
+
+    Return None if the log does not exist.
+    """
     stored = (await client.range(rpc.range_request(keys.init))).one
-    return decoded(stored.value, Init, keys.init).registry_id if stored.create_revision else ""
+    return decoded(stored.value, Init, keys.init).registry_id if stored.create_revision else None
 
 
 async def _raft_index(client: EtcdClient, revision: int) -> int:

@@ -18,6 +18,7 @@ import msgspec
 
 from waypost._consensus.core.contract import KIND_SEAL
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, Keys, encode_entry, new_ulid
+from waypost._server.engine.etcd.restores import loss_error
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, pause_after
 from waypost.errors import (
@@ -266,9 +267,7 @@ class Writer:
         # The owner key is unchanged, so no attempt has written the entry. Determine which of the
         # other conditions failed.
         if not init.create_revision:
-            raise CorruptData(
-                f"The registry's log under {self._keys.prefix} was deleted from etcd."
-            )
+            raise loss_error(self._keys)
         if seal.create_revision:
             error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
             self._log.not_put(item, error)
