@@ -26,7 +26,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost.errors import Invalid, TimedOut, Unauthenticated
+from waypost.errors import CutOff, Invalid, TimedOut, Unauthenticated
 
 
 class Certificates:
@@ -194,6 +194,18 @@ async def test_a_user_with_rights_below_the_prefix_gets_in(guarded: EtcdServer) 
     async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
         await a.append(b"1", 1)
         await b.follower.count(1)
+
+
+async def test_write_is_retryable_while_etcd_rejects_the_credentials(guarded: EtcdServer) -> None:
+    async with writer(_user(guarded, "/mine/revoked")) as a:
+        guarded.ctl("--user=root:top", "user", "revoke-role", "waypost", "registry")
+        try:
+            await a.append(b"1", 1)
+        finally:
+            guarded.ctl("--user=root:top", "user", "grant-role", "waypost", "registry")
+
+        assert isinstance(a.follower.refusals[1], CutOff)
+        assert "rejected the credentials" in str(a.follower.refusals[1])
 
 
 async def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer) -> None:

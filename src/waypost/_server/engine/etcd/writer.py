@@ -23,6 +23,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, pause_after
 from waypost.errors import (
     CorruptData,
+    CutOff,
     Invalid,
     ReadOnly,
     Superseded,
@@ -207,10 +208,14 @@ class Writer:
                 await pause_after(failures)
                 continue
             except WaypostError as error:
-                if isinstance(error, ReadOnly):
+                reported = error
+                if isinstance(error, Invalid) and error.field == "etcd":
+                    # This node's etcd settings are at fault, so the client should try another node.
+                    reported = CutOff(f"Node {self._node} cannot write to etcd. {error.message}")
+                if isinstance(reported, ReadOnly | CutOff):
                     self.rejection = error.message
                 # This attempt was rejected, but an earlier attempt may have succeeded.
-                self._log.not_put(item, _unknown(error.message) if failures else error)
+                self._log.not_put(item, _unknown(error.message) if failures else reported)
                 return
             self.on_response()
             if response.succeeded:
