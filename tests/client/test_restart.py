@@ -111,7 +111,7 @@ async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
 
 
 async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.5)
     server = RegistryProcess().start()
@@ -133,6 +133,7 @@ async def test_provider_that_dies_during_a_registry_outage_is_reported_down(
                 assert change.record.suspect
             assert orders.instances == ()
             assert (await consumer.resolve("orders")).instances == ()
+            assert caplog.text.count("the registry may have lost data") == 1
     finally:
         provider.end()
         if server.process.poll() is None:

@@ -163,12 +163,11 @@ async def test_member_with_a_disk_refuses_a_restore_and_recovers_the_lost_write(
 
 
 async def test_emptied_etcd_is_named_by_a_running_node_and_by_the_next_one(
-    server: EtcdServer, caplog: pytest.LogCaptureFixture
+    etcd: EtcdServer, settings: EtcdSettings, caplog: pytest.LogCaptureFixture
 ) -> None:
-    settings = settings_of(server)
     async with member(settings) as a:
         await a.register(1)
-        server.ctl("del", "--prefix", settings.prefix)
+        etcd.ctl("del", "--prefix", settings.prefix)
 
         await until(lambda: bool(a.failures))
         assert "etcd has lost its data" in str(a.failures[0])
