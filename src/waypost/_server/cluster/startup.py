@@ -24,7 +24,7 @@ from waypost._consensus.core.replicated import ReplicatedCore
 from waypost._consensus.core.settings import LAN, Settings
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member
-from waypost._consensus.storage.disk import NO_ROOM, Disk, RealDisk
+from waypost._consensus.storage.disk import NO_ROOM, Disk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._protocol.connection_string import ConnectionString
@@ -45,6 +45,7 @@ from waypost._server.cluster.directory_identity import (
 )
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
+from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
 from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.log_setup import find_epoch
@@ -145,7 +146,7 @@ async def open_node(
     # A stack closes the disk only once, even if both the storage and this function clean up.
     cleanup = contextlib.ExitStack()
     if disk is None and config.data_dir:
-        disk = RealDisk(config.data_dir)
+        disk = WatchedDisk(config.data_dir)
         cleanup.callback(disk.shut)
     if disk is None:
         node = new_node(secrets.token_hex(8), Catalog())
@@ -314,6 +315,8 @@ def _open(
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)
     engine.start()
+    if isinstance(disk, WatchedDisk):
+        disk.watch(engine.log_file_lost)
     external_logs.attach(engine)
     node.start(
         engine,

@@ -7,6 +7,7 @@ of the disk thread, the peer connections, the event loop timers and the errors r
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Concatenate, Final, ParamSpec
 
 from waypost._consensus.core.contract import FOREVER, Done, SnapshotMeta, Write
@@ -24,7 +25,7 @@ from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
-from waypost.errors import CorruptData, Unavailable, WaypostError
+from waypost.errors import CorruptData, StorageFailed, Unavailable, WaypostError
 
 P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
@@ -91,6 +92,7 @@ class MemberEngine:
         self._loading: asyncio.Task[None] | None = None
         self._writes_under_way = 0
         self._writable = True
+        self._file_loss = ""
         self._is_stopping = False
         self._failure: BaseException | None = None
         self._loop = asyncio.get_running_loop()
@@ -226,7 +228,9 @@ class MemberEngine:
         if self._failure is not None:
             message = "This node has failed and is read-only. Check its log and restart it."
             yield NodeProblem("ComponentDown", "critical", message, "log")
-        if not self._writable:
+        if self._file_loss:
+            yield NodeProblem("ComponentDown", "critical", self._file_loss, "data directory")
+        elif not self._writable:
             message = "The disk is full or failing, so this node is read-only. Free up some space."
             yield NodeProblem("DiskFull", "critical", message)
         if self._driver.status.role == "recovering":
@@ -417,15 +421,18 @@ class MemberEngine:
         self._feed(self._member.persisted, seq)
 
     def _on_space(self, has_space: bool) -> None:
-        if has_space != self._writable:
-            self._writable = has_space
+        if has_space != self._writable and not self._file_loss:
             if has_space:
                 log.warning("Disk space is available again. Accepting writes.")
             else:
                 log.warning("The disk is full or read-only. Rejecting writes until it has space.")
-            self._member.set_disk_space(has_space)
-            self._sink.changed()
-            self._run()
+            self._set_writable(has_space)
+
+    def _set_writable(self, is_writable: bool) -> None:
+        self._writable = is_writable
+        self._member.set_disk_space(is_writable)
+        self._sink.changed()
+        self._run()
 
     def send_snapshot(self, nid: int, index: int) -> None:
         """Send the newest snapshot to node ``nid``."""
@@ -510,6 +517,24 @@ class MemberEngine:
             log.critical("Stopping this node after a fatal error: %s", error)
             self._sink.ended(self._refusal())
             self._on_fatal(error)
+
+    def log_file_lost(self, path: Path) -> None:
+        """Stop acknowledging writes after another program has removed a file of the log."""
+        if self._is_stopping:
+            return
+        problem = f"The log file {path} was deleted, moved or replaced while this node was running."
+        if self._member.status.epoch.members.keys() != {self._me}:
+            # The other members must not rely on votes and entries that this node cannot recover.
+            fix = "Put the files back, or replace this node as you would after a lost disk."
+            self.fail(StorageFailed(f"{problem} {fix}"))
+            return
+        # The only member keeps serving reads, because its memory may hold the last copy.
+        self._file_loss = (
+            f"{problem} The node is read-only. Run 'waypost snapshot save' before you stop it, and "
+            "then restore that backup."
+        )
+        log.critical("%s", self._file_loss)
+        self._set_writable(False)
 
     def _refusal(self, *, is_in_doubt: bool = False) -> WaypostError:
         return refusal(self._failure, is_writable=self._writable, is_in_doubt=is_in_doubt)
