@@ -38,7 +38,12 @@ ELECTION_S: Final = 15.0
 An election takes about five disk syncs in a row, so the value is enough for syncs of 2 s.
 """
 RELEASE_S: Final = 5.0
-"""How long a change waits for the previous change to take effect. It must be below ``CHANGE_S``."""
+"""How long a change waits for the previous change to take effect and for members to catch up.
+
+The value allows two syncs of 2 s, and must be below ``CHANGE_S``.
+"""
+CHANGE_AGAIN_S: Final = 0.05
+"""How often a refused change is proposed again. The delay is short compared with a slow sync."""
 LEADERLESS_S: Final = 2.0
 """How long a membership change waits for a leader or a reachable peer.
 
@@ -258,13 +263,21 @@ class Membership:
         if engine == ETCD:
             settings = await self._preflight(members, settings)
         leads = self._me.nid if self._me.nid in members else self._best(members)
+        retry_until_ns = self._clock() + int(RELEASE_S * 1e9)
         try:
             async with asyncio.timeout(CHANGE_S):
                 await self._until(lambda: self._engine.member_status.released, RELEASE_S)
                 await self._security.record_nodes()
-                if self._engine.member_status.epoch.number != status.epoch.number:
+                while self._engine.member_status.epoch.number == status.epoch.number:
+                    try:
+                        await self._engine.change(engine, members, leads, settings)
+                        break
+                    except Unavailable as error:
+                        if self._clock() > retry_until_ns or not self._may_retry(error, members):
+                            raise
+                    await asyncio.sleep(CHANGE_AGAIN_S)
+                else:
                     raise Unavailable("The cluster's members changed in the meantime. Try again.")
-                await self._engine.change(engine, members, leads, settings)
         except TimeoutError:
             raise TimedOut(
                 f"The membership change was not committed within {CHANGE_S:g} s but may still be "
@@ -277,6 +290,15 @@ class Membership:
             _names(members),
         )
         await self._at_work(status.epoch.number + 1)
+
+    def _may_retry(self, error: Unavailable, members: dict[int, Peer]) -> bool:
+        """Return True if a refused change may only have to wait for members that are running.
+
+        A new leader counts a member only after the member's first sync. The subclasses of
+        ``Unavailable`` have other causes, and after ``TimedOut`` the change may still be applied.
+        """
+        running = sum(nid == self._me.nid or self._peers.is_up(nid) for nid in members)
+        return type(error) is Unavailable and self._leads() and 2 * running > len(members)
 
     async def _preflight(
         self, members: dict[int, Peer], settings: dict[str, str]
