@@ -23,6 +23,11 @@ groups:
         expr: max by (job) (waypost_problems{kind="FrequentElections"}) > 0
         labels: {severity: warning}
         annotations: {summary: "The leader changed more than 5 times in 15 minutes.", runbook: "docs/runbook.md#waypostfrequentelections"}
+      - alert: WaypostClockSkew
+        expr: max by (job) (waypost_problems{kind="ClockSkew"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The clocks of two members differ by a minute or more.", runbook: "docs/runbook.md#waypostclockskew"}
       - alert: WaypostSlowDisk
         expr: waypost_problems{kind="SlowDisk"} > 0
         for: 5m

@@ -29,6 +29,7 @@ from waypost._protocol import wire
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.identities import WARN_OF_END_MS
+from waypost._protocol.problems import CLOCK_POOR_S
 from waypost._protocol.wire import ClusterRequest, ClusterState, NodeStatus
 from waypost._server.transport.operator_socket import (
     find_operator_connection_string,
@@ -83,11 +84,6 @@ SLOW_MS: Final = 50.0
 
 The value is a third of the election timeout. With a higher latency, heartbeats may arrive too late
 to prevent an election.
-"""
-CLOCK_POOR_S: Final = 60
-"""The clock skew above which a member is rated "poor".
-
-A larger skew makes the timestamps in the audit log misleading.
 """
 CLOCK_BAD_S: Final = 86_400
 """The clock skew above which a member is rated "bad".

@@ -16,6 +16,7 @@ KINDS: Final = (
     "MemberDown",
     "MemberBehind",
     "FrequentElections",
+    "ClockSkew",
     "SlowDisk",
     "DiskFull",
     "SnapshotFailing",
@@ -34,6 +35,8 @@ KINDS: Final = (
     "UpgradeUnfinished",
 )
 """The kinds of problems. Each kind has an alert and a runbook entry named ``Waypost<kind>``."""
+CLOCK_POOR_S: Final = 60
+"""The clock skew that is reported. A larger skew makes the audit log's timestamps misleading."""
 
 
 class NodeProblem(msgspec.Struct, frozen=True, gc=False):

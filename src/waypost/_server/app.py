@@ -301,7 +301,7 @@ class Server:
             await self._start_listeners([operators])
         if self._certificate is None and node.fingerprint:
             self._certificate = ServerCertificate(
-                SignedByRegistry(node.keys, lambda: _certificate_names(config))
+                SignedByRegistry(node.keys, lambda: _certificate_names(config)), node.agreed_wall_s
             )
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True

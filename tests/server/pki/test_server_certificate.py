@@ -110,6 +110,14 @@ def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
     assert warning in "".join(each.message for each in certificate.problems())
 
 
+def test_certificate_that_is_not_valid_yet_is_reported(tmp_path: Path) -> None:
+    clock = Clock()
+    certificate = ServerCertificate(UsersFiles(*write_own(tmp_path, in_days(90))), clock)
+    clock.now_s -= 2 * DAY_S
+
+    assert "not valid yet" in certificate.problems()[0].message
+
+
 @pytest.mark.parametrize("broken", ["cert.pem", "key.pem"])
 @pytest.mark.parametrize("content", [None, "", "no certificate and no key"])
 def test_invalid_certificate_or_key_is_rejected_at_startup(

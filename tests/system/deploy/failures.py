@@ -147,6 +147,22 @@ def restart(*nodes: NodeProcess) -> None:
         node.wait_ready()
 
 
+def set_clock(node: NodeProcess, ahead_s: int) -> None:
+    (new := node.directory.with_suffix(".new")).write_text(f"{ahead_s:+}\n")
+    new.replace(node.directory.with_suffix(".clock"))
+
+
+def with_fake_clocks(lab: Lab) -> None:
+    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+    lab.environment = lambda name: (
+        f"LD_PRELOAD={library}",
+        f"FAKETIME_TIMESTAMP_FILE={lab.folder / name}.clock",
+        *("FAKETIME_CACHE_DURATION=1", "DONT_FAKE_MONOTONIC=1", "FAKETIME_FORCE_MONOTONIC_FIX=0"),
+    )
+    for name in "abc":
+        (lab.folder / f"{name}.clock").write_text("+0\n")
+
+
 def causes(kind: str, severity: str) -> Callable[[Scenario], None]:
     return lambda scenario: FAILURES.update({kind: (severity, scenario)})
 
@@ -189,6 +205,15 @@ def change_leader_often(lab: Lab) -> Iterator[NodeProcess]:
     )
     yield node
     restart(*lab.nodes)  # The problem would otherwise last for 15 minutes.
+
+
+@causes("ClockSkew", "warning")
+def set_clock_of_follower_ahead(lab: Lab) -> Iterator[NodeProcess]:
+    with_fake_clocks(lab)
+    _, witness, follower = lab.cluster()
+    set_clock(follower, 3_600)
+    yield witness
+    set_clock(follower, 0)
 
 
 @causes("SlowDisk", "warning")

@@ -72,7 +72,13 @@ def require_red(lab: Lab, node: NodeProcess, kind: str, severity: str) -> None:
     until(lambda: f"WARNING waypost.server: {kind}: " in node.log.read_text())
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(each, marks=pytest.mark.prove) if each == "ClockSkew" else each
+        for each in KINDS
+    ],
+)
 def test_failure_turns_every_signal_red_until_it_is_repaired(
     kind: str, lab: Lab, page: Page
 ) -> None:

@@ -2,9 +2,8 @@
 
 import socket
 import time
-from pathlib import Path
 
-from tests.system.deploy.failures import Lab, restart, until
+from tests.system.deploy.failures import Lab, restart, set_clock, until, with_fake_clocks
 from tests.system.processes.cluster import NodeProcess
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
@@ -12,22 +11,6 @@ from waypost._protocol.frames import FrameReader, encode_frame
 
 HOUR_S = 3_600
 YEAR_S = 365 * 24 * HOUR_S
-
-
-def set_clock(node: NodeProcess, ahead_s: int) -> None:
-    (new := node.directory.with_suffix(".new")).write_text(f"{ahead_s:+}\n")
-    new.replace(node.directory.with_suffix(".clock"))
-
-
-def with_fake_clocks(lab: Lab) -> None:
-    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
-    lab.environment = lambda name: (
-        f"LD_PRELOAD={library}",
-        f"FAKETIME_TIMESTAMP_FILE={lab.folder / name}.clock",
-        *("FAKETIME_CACHE_DURATION=1", "DONT_FAKE_MONOTONIC=1", "FAKETIME_FORCE_MONOTONIC_FIX=0"),
-    )
-    for name in "abc":
-        (lab.folder / f"{name}.clock").write_text("+0\n")
 
 
 def jump(lab: Lab, node: NodeProcess, ahead_s: int) -> None:
@@ -57,8 +40,9 @@ def test_token_expires_in_real_time(lab: Lab) -> None:
         return wire.decode_welcome(body).token_left_ms / 1000 if kind == wire.WELCOME else 0
 
     def require_left(lifetime_s: float) -> None:
+        ignored = {"SlowDisk", "ClockSkew"}
         for node in nodes:
-            until(lambda: lab.problems(node) - {"SlowDisk"} == {"CredentialEnding"})  # noqa: B023
+            until(lambda: lab.problems(node) - ignored == {"CredentialEnding"})  # noqa: B023
             latest_s = lifetime_s - (time.monotonic() - issued_s)
             assert latest_s - 20 < left_s(node) < latest_s + 1
 

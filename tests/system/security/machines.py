@@ -158,13 +158,15 @@ def by_one_file(m: Machines) -> None:
         assert allowed.json["event"] == event
         line = f"{token.read_text()}@{allowed.json['registry']}"
         m.use(line)
-        states = {
-            f["check"]: f["state"] for f in m.world.run("doctor", server=line).json["findings"]
-        }
-        for check in ("clock", "certificate"):
-            assert [states[f"{check} of {name}"] for name in "abc"] == ["bad", "good", "bad"], (
-                states
-            )
+
+        def states(check: str, line: str = line) -> list[str]:
+            findings = m.world.run("doctor", server=line).json["findings"]
+            by_check = {each["check"]: each["state"] for each in findings}
+            return [by_check[f"{check} of {name}"] for name in "abc"]
+
+        assert states("clock") == ["bad", "good", "bad"]
+        # The nodes date their certificates by the median clock, which is correct.
+        eventually(lambda: states("certificate") == ["good"] * 3)
         for node in nodes:
             node.end()
 

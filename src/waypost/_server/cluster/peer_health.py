@@ -2,17 +2,19 @@
 
 Every node regularly sends its peers its own log position and the members that it cannot reach. Each
 node therefore also knows about broken links between other members, and a lagging member is detected
-even if the leader's record of its progress is wrong. The reports also carry the cluster time.
+even if the leader's record of its progress is wrong. The reports also carry the cluster time and
+the wall clock.
 """
 
 import asyncio
+import statistics
 from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from waypost._consensus.core.epoch import Peer
-from waypost._protocol.problems import NodeProblem, Severity
+from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
 from waypost._protocol.versions import V3
 from waypost._server.cluster.membership import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
@@ -41,6 +43,8 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The ids of the members with which the sender has no working connection in both directions."""
     cluster_ms: int = 0
     """The sender's cluster time, or 0 if the sender has only an estimate."""
+    wall_ms: int = 0
+    """The sender's Unix time, or 0 if the sender runs an older version."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
@@ -79,7 +83,8 @@ class PeerHealth:
         is_known = writes.cluster_clock.is_running and self._node.catalog.version >= V3
         cluster_ms = writes.cluster_ms(self._clock()) if is_known else 0
         durable = engine.member_status.durable
-        report = HealthReport(engine.applied, durable, self._unreachable, cluster_ms)
+        wall_ms = self._node.wall_ms()
+        report = HealthReport(engine.applied, durable, self._unreachable, cluster_ms, wall_ms)
         self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
@@ -164,6 +169,37 @@ class PeerHealth:
                 )
                 severity: Severity = "critical" if nid == self._me else "error"
                 yield NodeProblem("MemberBehind", severity, message, who)
+
+    def clock_problems(self) -> Iterator[NodeProblem]:
+        """Yield a problem for each member whose wall clock differs from this node's."""
+        members, own_ms = self._engine.member_status.epoch.members, self._node.wall_ms()
+        for nid, wall_ms in self._wall_clocks_ms().items():
+            skew_s = abs(wall_ms - own_ms) // 1000
+            if skew_s >= CLOCK_POOR_S and nid in members:
+                who = self._describe(nid, members)
+                message = (
+                    f"The clock of node {who} is {skew_s:,} s "
+                    f"{'ahead of' if wall_ms > own_ms else 'behind'} the clock of node "
+                    f"{self._node.name}. Synchronize both clocks with NTP."
+                )
+                yield NodeProblem("ClockSkew", "warning", message, who)
+
+    def median_wall_s(self) -> float:
+        """Return the median of the members' wall clocks, which one wrong clock cannot move."""
+        own_ms = self._node.wall_ms()
+        clocks_ms = [own_ms, *self._wall_clocks_ms().values()]
+        if len(clocks_ms) % 2 == 0:
+            clocks_ms.append(own_ms)  # This node's clock decides a tie.
+        return statistics.median(clocks_ms) / 1000
+
+    def _wall_clocks_ms(self) -> dict[int, int]:
+        """Return the current Unix time according to each member that has reported recently."""
+        now_ns = self._clock()
+        return {
+            nid: report.wall_ms + (now_ns - at_ns) // 1_000_000
+            for nid, (at_ns, report) in self._reports.items()
+            if report.wall_ms
+        }
 
     def _link_problem(self, src: int, dst: int, members: dict[int, Peer]) -> NodeProblem:
         sender, receiver = self._describe(src, members), self._describe(dst, members)

@@ -85,6 +85,8 @@ class Cluster:
         self._rebalance = ClientRebalance()
         self._health = PeerHealth(node, engine, self.peers, self.calls)
         node.problems.add_readiness(self._health.problems)
+        node.problems.add(self._health.clock_problems)
+        node.agreed_wall_s = self._health.median_wall_s
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
         self.on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None = None
         """The handler for claims, or None if this node never accepts a claim."""

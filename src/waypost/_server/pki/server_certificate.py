@@ -23,7 +23,7 @@ from waypost._protocol.certificates import (
     registry_certificate,
     server_certificate,
 )
-from waypost._protocol.problems import NodeProblem, Severity
+from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.private_files import load_chain
 from waypost.errors import Invalid
@@ -190,8 +190,14 @@ class ServerCertificate:
         return self.shown().ends_s - self._now()
 
     def problems(self) -> list[NodeProblem]:
-        """Return a problem if the certificate expires soon or could not be reloaded."""
+        """Return a problem if the certificate is not valid, expires soon or was not reloaded."""
         left_s = self.left_s()
+        if self._shown.begins_s - self._now() >= CLOCK_POOR_S:
+            message = (
+                "The certificate for HTTPS and xDS is not valid yet. Check this node's clock and "
+                "the --tls-cert file."
+            )
+            return [NodeProblem("CredentialEnding", "error", message, "certificate")]
         message = self._last_error
         if left_s <= WARN_S:
             when = f"expires in {left_s / 86_400:.0f} days" if left_s > 0 else "has expired"

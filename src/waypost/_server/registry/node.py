@@ -77,6 +77,8 @@ class Node:
         self.settings = settings or NodeSettings()
         self.clock = clock
         self.wall_ms = wall_ms
+        self.agreed_wall_s: Callable[[], float] = lambda: self.wall_ms() / 1000
+        """Return the Unix time according to most members, even if this node's clock is wrong."""
         self.catalog = catalog
         self.replica = Replica(catalog)
         self.observers = Observers(catalog, clock())

@@ -28,7 +28,12 @@ from waypost._server.engine.etcd.layout import (
 )
 from waypost._server.engine.etcd.log_reader import Found, chunk_key, read, read_chunks
 from waypost._server.engine.etcd.preflight import check
-from waypost._server.engine.etcd.restores import accept_restore, loss_error, require_not_restored, restore_error
+from waypost._server.engine.etcd.restores import (
+    accept_restore,
+    loss_error,
+    require_not_restored,
+    restore_error,
+)
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
