@@ -328,3 +328,22 @@ def test_large_wildcard_is_built_in_steps(protocol: Protocol) -> None:
 
     assert list(client.have[CDS]) == client.world.names()
     assert len(responses) == (1 if protocol is SotwStream else 4)
+
+
+@BOTH
+def test_constant_changes_do_not_hold_back_responses(protocol: Protocol) -> None:
+    busy = [f"s{n}" for n in range(2 * NAMES_AT_ONCE)]
+    client = client_of(protocol, "orders", *busy)
+    client.request(CDS, wildcard=True)
+    client.request(EDS, "orders")
+
+    for _ in range(40):
+        client.stream.touch(busy)
+        while client.requests:
+            client.stream.receive(client.requests.popleft())  # type: ignore[arg-type]
+        if (response := client.stream.take()) is not None:
+            client.responses.append(response)
+            client.receive()
+
+    assert sorted(client.have[CDS]) == sorted(client.world.names())
+    assert list(client.have[EDS]) == ["orders"]

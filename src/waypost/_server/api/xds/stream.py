@@ -112,6 +112,7 @@ class Subscription(Generic[_Sent]):
     __slots__ = (
         "_by_service",
         "_inherited",
+        "_postponed",
         "_unlisted",
         "_unnamed_size",
         "dirty",
@@ -145,6 +146,11 @@ class Subscription(Generic[_Sent]):
         """The names whose endpoints the client has only from an earlier stream."""
         self._unlisted: Iterator[str] = iter(())
         """The names of a wildcard subscription that become dirty when ``dirty`` is empty."""
+        self._postponed: dict[str, None] | None = None
+        """The names that have changed during a pass over ``dirty``, or None between passes.
+
+        They wait for the next pass, because constant changes would keep this one from ending.
+        """
 
     def add(self, names: Iterable[str]) -> None:
         """Subscribe to the given names. Raise ``Overloaded`` if there are too many in total."""
@@ -238,14 +244,15 @@ class Subscription(Generic[_Sent]):
 
         Return True if at least one resource was newly marked.
         """
-        before = len(self.dirty)
-        self.dirty.update(self._inherited)  # The change may be the first copy of a site.
+        changed = self.dirty if self._postponed is None else self._postponed
+        before = len(changed)
+        changed.update(self._inherited)  # The change may be the first copy of a site.
         for service in services:
             for name in self._by_service.get(service, ()):
-                self.dirty[name] = None
+                changed[name] = None
             if self.lists_all:
-                self.dirty[name_of(service)] = None
-        return len(self.dirty) > before
+                changed[name_of(service)] = None
+        return len(changed) > before
 
     def touch_all(self, source: Source) -> None:
         self.dirty.update(dict.fromkeys(self.names))
@@ -256,6 +263,14 @@ class Subscription(Generic[_Sent]):
         """Return the dirty names for the next step."""
         names = list(islice(self.dirty, NAMES_AT_ONCE)) if self.outstanding is None else []
         return names[: bisect(list(accumulate(map(len, names))), _CHARS_AT_ONCE) + 1]
+
+    def end_step(self) -> bool:
+        """Return True if the step has completed a pass, and then make the postponed names dirty."""
+        if self.dirty:
+            self._postponed = self._postponed or {}
+            return False
+        self.dirty, self._postponed = self._postponed or {}, None
+        return True
 
     def refresh(self, source: Source, name: str) -> Resource | None:
         """Mark a dirty name as clean, and return its resource if the client is subscribed to it."""
@@ -317,7 +332,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             subscription = self._subscriptions.get(kind)
             if subscription is not None and subscription.outstanding is None:
                 subscription.outstanding = self._compose(subscription)
-                if subscription.outstanding is not None or subscription.dirty:
+                if not subscription.end_step() or subscription.outstanding is not None:
                     return subscription.outstanding
         return None
 
