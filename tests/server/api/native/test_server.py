@@ -16,7 +16,13 @@ from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerNodes
-from waypost._server.registry.scheduler import TIME_SLICE_S
+from waypost._server.registry.scheduler import (
+    TIME_SLICE_S,
+    Callback,
+    Priority,
+    Scheduler,
+    scheduler,
+)
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
@@ -252,3 +258,30 @@ async def test_many_connections_are_handled_a_few_at_a_time(
 
     all_done = asyncio.gather(until(lambda: len(done) >= len(peers)))
     assert await most_per_iteration(all_done, done) <= 15
+
+
+async def test_idle_check_does_not_wait_behind_bulk_work(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers, checked = [await world.connect() for _ in range(8)], set[NativeConnection]()
+    backlog = list[Callback]()
+    defer = Scheduler.defer
+
+    def hold_bulk(self: Scheduler, callback: Callback, priority: Priority = Priority.BULK) -> None:
+        if priority == Priority.BULK:
+            backlog.append(callback)
+        else:
+            defer(self, callback, priority)
+
+    def check_idle(connection: NativeConnection) -> None:
+        work(TIME_SLICE_S)
+        checked.add(connection)
+
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(Scheduler, "defer", hold_bulk)
+            patch.setattr(NativeConnection, "check_idle", check_idle)
+            await until(lambda: len(checked) == len(peers))
+    finally:
+        for callback in backlog:
+            scheduler().defer(callback)

@@ -15,9 +15,10 @@ from collections import deque
 from typing import Final
 
 from waypost._server.api.native.connection import NativeConnection
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.registry.chunking import pause
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.scheduler import Priority
 from waypost._server.transport.port import NativePort
 
 _IDLE_CHECK_S: Final = 1.0
@@ -224,7 +225,8 @@ class NativeServer:
             # If clients are being moved to other nodes, notify the next batch now. Otherwise,
             # clients that fail to move would hold up the rest.
             self._send_going(LEAVING_MAX)
-            async for connection in cooperatively(self.connections):
+            for connection in self.connections:
+                await pause(Priority.URGENT)
                 if loop.time() - due > _IDLE_CHECK_S / 2:
                     # The event loop was blocked, so frames from active clients may still be unread.
                     # End this check to avoid mistaking those clients for idle ones.
