@@ -37,8 +37,10 @@ MANY: list[Any] = [
     *("/", "..", "[", "http://[::1", "{}", "[]", "null", "[" * 2_000, "a" * 70_000),
     *("0001-01-01T00:00:00+23:59", "9999-12-31T23:59:59-23:59", "@@", "*", "a." * 130),
 ]
+# Some of the strings are valid host names, which the node looks up to test an instance's address.
+looks_up = pytest.mark.blocked_hosts(*(each.lower() for each in MANY if isinstance(each, str)))
 values = pytest.mark.parametrize(
-    "values", [FEW, pytest.param(MANY, marks=pytest.mark.prove)], ids=["few", "many"]
+    "values", [FEW, pytest.param(MANY, marks=[pytest.mark.prove, looks_up])], ids=["few", "many"]
 )
 
 INSTANCE = "/api/v1/services/web/instances/a"
