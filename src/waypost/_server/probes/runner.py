@@ -400,7 +400,7 @@ class CheckRunner:
             self._mirroring.add_done_callback(self._tasks.discard)
 
     async def _mirror(self) -> None:
-        """Work in time slices, because one service can be the target of thousands of checks."""
+        """Reevaluate alias checks in time slices, because a service can have thousands of them."""
         while self._changed_targets:
             service = next(iter(self._changed_targets))
             del self._changed_targets[service]

@@ -57,6 +57,7 @@ class Scheduler:
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
         self._is_spent = False
+        """True once the current slice has ended."""
         self._until_cpu_s = 0.0
         self._check_at_s = 0.0
         """The earliest wall-clock time at which the slice can end.

@@ -125,7 +125,7 @@ def _folder_of(form: Any) -> Callable[[Any], Any]:
 def _folder_of_field(field: structs.FieldInfo) -> Callable[[Any], Any]:
     """Return the function for a field, which also limits a list or map of nested values.
 
-    Each of those values takes microseconds to process, and a body has room for 300,000 of them.
+    Each of those values takes microseconds to process, and a body may have 50,000 of them.
     """
     fold = _folder_of(field.type)
     is_collection = get_origin(field.type) in (list, dict)

@@ -147,7 +147,7 @@ class Registrations:
             await self._write(commands)
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may have expired with an
-            # earlier connection, which cannot be told from the connections of other clients.
+            # earlier connection, and the node does not know which client that connection had.
             for each in name.services:
                 _, expired = await self._node.expired_instances.of(each)
                 await self._registry.withdraw(

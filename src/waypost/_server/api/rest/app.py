@@ -80,6 +80,7 @@ class RestApi(HttpApi[Operation]):
         self._encoded: dict[str, _EncodedService] = {}
         """The responses for small services, which ``at_once`` builds without a task."""
         self._whole = reads
+        """The unfiltered view. The filtered copies of this API share ``_encoded``."""
         self.openapi = document(OPERATIONS)
         """The encoded OpenAPI document."""
 

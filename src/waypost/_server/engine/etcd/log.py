@@ -134,6 +134,7 @@ class EtcdLog:
         self._confirmed_ns = 0
         """The time at which ``fresh_ns`` last advanced."""
         self._leader_seen_ns = 0
+        """The latest time at which etcd is known to have had a leader."""
         self._registry_id = ""
         self._clock = clock
         self._follower = follower

@@ -35,7 +35,7 @@ class Reachability:
         """Try to connect to ``host:port`` on behalf of the client at ``seen_as``.
 
         Raises:
-            NotDialled: This node may not connect to the address for that client.
+            NotDialled: This node is too busy, or may not connect to the address for that client.
         """
         hint = (
             f" The provider connects from {seen_as}. Did you mean that address?"

@@ -415,7 +415,7 @@ class NodeRegistry:
         """Try to connect to an instance's advertised address, and return the result.
 
         Raises:
-            NotDialled: This node may not connect to the address for the client at ``seen_as``.
+            NotDialled: This node is too busy, or may not connect to the address for ``seen_as``.
         """
         require_request(wire.VERIFY, "test the reachability of", service)
         instance = self._visible().record(service, instance_id).instance

@@ -7,7 +7,7 @@ writes go through the log as usual, so every API and every watch sees them.
 
 Many of these writes can be repeated at will, so each identity has two accounts: one for the writes
 of its clients, and one for the writes that nodes make about its sessions and checks. An account may
-spend only half as much as is still free, which is about a third of the reserve. This is the
+spend only half as much as is still free, so it gets at most a third of the reserve. This is the
 dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking 6(2), 1998).
 """
 
@@ -83,7 +83,10 @@ class Reserve:
                 owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
 
     def _admit(self, item: Item, catalog: Catalog, charged: set[_Account]) -> bool:
-        """Charge a write to its account if it is allowed. ``charged`` have paid for the entry."""
+        """Charge a write to its account and return True, unless the write is not allowed.
+
+        The accounts in ``charged`` have already been charged for the overhead of this entry.
+        """
         part, *_, origin, protocol = item
         write = commands.commands_of(part)
         if not all(_is_essential(command, catalog) for command in write):
