@@ -66,6 +66,21 @@ async def test_member_of_a_cluster_stops(tmp_path: Path, caplog: pytest.LogCaptu
         await world.holds_all("b")
 
 
+def test_path_through_a_removed_directory_is_not_a_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "wal-1.log").touch()
+    (tmp_path / "release").mkdir()
+    monkeypatch.chdir(tmp_path / "release")
+    with ExitStack() as cleanup:
+        disk = WatchedDisk("..")
+        cleanup.callback(disk.shut)
+        monkeypatch.chdir(tmp_path)
+        (tmp_path / "release").rmdir()
+
+        assert disk.lost_segment() == ""
+
+
 def test_segments_that_the_node_removes_are_not_lost(tmp_path: Path) -> None:
     (tmp_path / "wal-1.log").touch()
     with ExitStack() as cleanup:

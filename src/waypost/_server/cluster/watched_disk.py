@@ -27,7 +27,8 @@ class WatchedDisk(RealDisk):
 
     def __init__(self, root: str) -> None:
         super().__init__(root)
-        self._path = Path(root).absolute()
+        # A deployment may remove the working directory or a symbolic link without harming the data.
+        self._path = Path(root).resolve()
         self._is_shut = threading.Event()
         # A name is added after its file appears and removed before its file disappears, so the
         # checking thread needs no lock.
