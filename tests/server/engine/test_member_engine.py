@@ -20,17 +20,22 @@ from waypost._protocol.commands import (
     PutKey,
     Register,
     SetHealth,
+    encode_part,
 )
 from waypost._protocol.identities import Grants
 from waypost._protocol.wire import Resolve
+from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine import state_snapshots
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry, write_for
+from waypost._server.registry.writes.full_disk import Reserve
+from waypost._server.registry.writes.replica import Replica
 from waypost.errors import ReadOnly, TimedOut, WaypostError
 from waypost.model import Instance
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 CONFIG = NodeConfig(name="a")
 
@@ -371,6 +376,21 @@ async def test_full_disk_still_removes_crashed_providers(restarts: bool) -> None
     await world.open()
     assert await world.state() == {"stays": "1", "o-1": "1"}
     await world.node.stop()
+
+
+def test_write_that_waits_for_a_later_entry_is_charged_to_the_reserve_once() -> None:
+    write: list[Command] = [SetHealth("x", "1", "passing", "x" * 50)] * COMMANDS_PER_WRITE_MAX
+    part, replica, owner = encode_part(write), Replica(Catalog()), Mock()
+    reserve = Reserve(lambda size: size < 2 * 3.5 * len(part))  # Enough for three writes.
+    for request_id in range(4):
+        replica.offer(part, write, owner, request_id)
+
+    for _ in range(3):
+        reserve.reject_others(replica)
+        assert replica.has_open_batch
+        replica.seal(1)
+
+    assert [call.args[0] for call in owner.failed.call_args_list] == [3]
 
 
 async def test_one_identity_cannot_use_up_the_reserve_of_a_full_disk() -> None:

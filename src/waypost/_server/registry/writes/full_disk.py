@@ -66,9 +66,13 @@ class Reserve:
 
     def reject_others(self, replica: Replica) -> None:
         """Fail the writes of the open batch that may not use the reserve, and count the rest."""
-        items = replica.take_open().items
+        batch = replica.take_open()
+        items = batch.items
         charged: set[_Account] = set()
-        allowed = [self._admit(item, replica.catalog, charged) for item in items]
+        allowed = [
+            self._admit(item, replica.catalog, charged, is_carried_over=number < batch.admitted)
+            for number, item in enumerate(items)
+        ]
         # The writes that a follower forwarded together get one response, so they fail together.
         failing = {
             owner
@@ -81,11 +85,15 @@ class Reserve:
                 replica.offer(*item)
             else:
                 owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
+        replica.mark_admitted()
 
-    def _admit(self, item: Item, catalog: Catalog, charged: set[_Account]) -> bool:
+    def _admit(
+        self, item: Item, catalog: Catalog, charged: set[_Account], *, is_carried_over: bool
+    ) -> bool:
         """Charge a write to its account and return True, unless the write is not allowed.
 
-        The accounts in ``charged`` have already been charged for the overhead of this entry.
+        The accounts in ``charged`` have already been charged for the overhead of this entry. A
+        write that did not fit in the previous entry has already been charged for its own size.
         """
         part, *_, origin, protocol = item
         write = commands.commands_of(part)
@@ -97,8 +105,10 @@ class Reserve:
             return True
         account = identity, bool(protocol) or isinstance(first, commands.ActFor)
         size = len(part) + len(protocol) + (len(origin.client) if origin else 0) + WRITE_BYTES
-        spent = self._spent[account] + size + (0 if account in charged else ENTRY_BYTES)
-        if not self._has_room(2 * spent):
+        spent = self._spent[account] + (0 if account in charged else ENTRY_BYTES)
+        spent += 0 if is_carried_over else size
+        # Other writes may have used the space since this write was accepted.
+        if not self._has_room(size + ENTRY_BYTES if is_carried_over else 2 * spent):
             return False
         self._spent[account] = spent
         charged.add(account)

@@ -73,10 +73,12 @@ A plain tuple is the cheapest type to create and unpack on this hot path.
 class Proposal:
     """A batch of writes that is being collected or is waiting to be committed."""
 
-    __slots__ = ("items",)
+    __slots__ = ("admitted", "items")
 
     def __init__(self) -> None:
         self.items: list[Item] = []
+        self.admitted = 0
+        """The number of leading writes that the reserve of a full disk has already accepted."""
 
     @property
     def parts(self) -> list[bytes]:
@@ -107,6 +109,7 @@ class Proposal:
         count = max(1, bisect(sizes, size_max))
         rest = Proposal()
         self.items, rest.items = self.items[:count], self.items[count:]
+        rest.admitted = max(0, self.admitted - count)
         return rest
 
     @property
@@ -161,6 +164,10 @@ class Replica:
         self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
+
+    def mark_admitted(self) -> None:
+        """Record that the reserve of a full disk has accepted all writes of the open batch."""
+        self._open.admitted = len(self._open.items)
 
     def seal(self, stamp_ms: int, wall_ms: int = 0) -> tuple[int, bytes]:
         """Close the open batch, and return its id and the payload of its log entry.
