@@ -88,12 +88,7 @@ async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World
 
     lists = {"/eureka/apps"}
 
-    for what in {
-        *THERE,
-        *SPILLING,
-        "/eureka/apps?regions=b",
-        "/api/v1/watch?service=orders",
-    } - lists:
+    for what in {*THERE, *SPILLING, "/api/v1/watch?service=orders"} - lists:
         if what[0] == "/":
             async with a.client.stream("GET", what) as response:
                 assert response.status_code >= 500, what
@@ -110,6 +105,47 @@ async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World
     await a.register("orders", "near", host="127.0.0.1")
     assert {await hosts(a, what) for what in (*SPILLING, *HERE)} == {"1"}
     assert (await dig(a, "tag.orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
+
+
+async def test_missing_site_does_not_hide_the_removal_of_a_local_instance(world: World) -> None:
+    a = await world.site("a", b=(await world.relay()).address)
+    await a.register("orders", "near", host="127.0.0.1")
+    assert await hosts(a, "orders.service.waypost") == "1"
+
+    await a.registry.deregister("orders", "near")
+
+    await assert_orders_is_empty(a)
+
+
+async def test_node_stops_waiting_for_a_site_that_stays_down(world: World) -> None:
+    a = await world.site("a", b=(await world.relay()).address)
+    assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.SERVFAIL
+    assert a.server._links is not None
+    (site,) = a.server._links.sites
+
+    site.awaited_until_s = 0
+
+    await assert_orders_is_empty(a)
+    assert (await dig(a, "orders.service.b.waypost")).rcode() == dns.rcode.SERVFAIL
+
+
+async def assert_orders_is_empty(site: Mounted) -> None:
+    for what in SPILLING:
+        if what[0] == "/":
+            assert (await site.client.get(what)).status_code < 500, what
+        else:
+            assert (await dig(site, what)).rcode() == dns.rcode.NXDOMAIN
+        assert await hosts(site, what) == "", what
+
+
+async def test_eureka_lists_local_instances_while_a_region_is_missing(world: World) -> None:
+    a = await world.site("a", b=(await world.relay()).address)
+    await a.register("orders", "near", host="127.0.0.1")
+
+    response = await a.client.get("/eureka/apps?regions=b")
+
+    assert response.status_code == 200
+    assert "ORDERS" in response.text
 
 
 async def test_xds_client_keeps_its_endpoints_until_a_site_is_copied(world: World) -> None:

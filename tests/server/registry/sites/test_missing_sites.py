@@ -38,9 +38,12 @@ async def test_cached_local_instances_are_not_used_in_place_of_a_missing_site(wo
     await b.register("orders", "far")
     a = await world.site("a", b=link.address)
     await a.register("orders", "near")
-    client = await world.client(a)
+    way = await world.relay(a)
+    client = await world.client(way.address)
     await client.resolve("orders")
-    await a.registry.deregister("orders", "near")
+    restarted = await world.site("a", b=link.address)
+    way.lead_to(restarted)
+    await until(lambda: core_of(client).channel.cluster, restarted.server.node.cluster)
 
     with pytest.raises(TooStale, match="site b"):
         await client.resolve("orders")

@@ -155,10 +155,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         if not others:
             return self._view
         regions = _query(request).get("regions", "").lower().split(",")
-        sites = frozenset(others).intersection(regions)
-        for site in sites:
-            self.reads.at_site(site).require_fresh()
-        return self._view.with_regions(sites)
+        return self._view.with_regions(frozenset(others).intersection(regions))
 
     async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
         form, gzip = _form(request), _accepts_gzip(request)

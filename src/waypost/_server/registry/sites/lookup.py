@@ -9,6 +9,7 @@ Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -29,6 +30,8 @@ from waypost.model import (
 )
 
 _PICKABLE, _SUSPECT, _LAST_KNOWN, _UNUSABLE, _ABSENT = range(5)
+_SERVED_MAX: Final = 10_000
+"""The limit for ``Lookups._served``, which keeps it below a few MiB."""
 
 
 class Lookup(msgspec.Struct, frozen=True):
@@ -66,6 +69,8 @@ class Lookups:
         self.sites = sites
         self._always = always
         self._cache: dict[ServiceName, Lookup] = {}
+        self._served: set[ServiceName] = set()
+        """The names that have resolved to a usable instance while a site was awaited."""
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:
@@ -74,6 +79,9 @@ class Lookups:
             found = self._find(name)
             if found.instances:  # Don't cache unknown names, because their number is unbounded.
                 self._cache[name] = found
+                is_needed = self._awaits_site() and len(self._served) < _SERVED_MAX
+                if is_needed and any(map(is_resolvable, found.instances.values())):
+                    self._served.add(name)
         return found
 
     def missing(self, name: ServiceName, ages_ms: Mapping[str, int] | None = None) -> list[Site]:
@@ -82,6 +90,9 @@ class Lookups:
         That is the case if the lookup has no usable instance and a site has not been copied yet. It
         is also the case if the lookup has no current instance and the client has newer data from a
         site. ``ages_ms`` contains the age of the client's data from each site.
+
+        The first case does not apply to a name that this node has resolved without the site. Its
+        clients have cached those instances instead, and an error would hide their removal.
         """
         down = [site for site in self.sites.values() if site.unready_reason or not site.cluster]
         if not down:
@@ -89,16 +100,24 @@ class Lookups:
         found = self.find(name)
         if found.service != name:  # The name selects one site.
             down = [site for site in down if site in found.sites]
+            is_incomplete = not all(site.cluster for site in down)
+        else:
+            is_incomplete = self._awaits_site() and name not in self._served
         usable = filter(is_resolvable, found.instances.values() if found.instances else ())
         # A client learns only after a delay that a link is down, so it underestimates the age.
         if ages_ms and any(
             site.age_ms > ages_ms.get(site.name, site.age_ms) + CUT_OFF_MS for site in down
         ):
             return down if all(AS_OF_KEY in each.instance.meta for each in usable) else []
-        return [] if all(site.cluster for site in down) or next(usable, None) else down
+        return down if is_incomplete and next(usable, None) is None else []
+
+    def _awaits_site(self) -> bool:
+        return any(site.is_awaited for site in self.sites.values())
 
     def forget(self, names: Iterable[ServiceName]) -> None:
         self.version += 1
+        if self._served and not self._awaits_site():
+            self._served.clear()
         for name in names:
             self._cache.pop(name, None)
 

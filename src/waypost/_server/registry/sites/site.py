@@ -29,6 +29,12 @@ from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, Se
 Updates = dict[ServiceName, dict[InstanceId, Row | None]]
 """New rows by service and instance id. None removes the instance."""
 _NOBODY: Final = Author()
+AWAIT_S: Final = 3_600
+"""How long after its start a node returns errors for plain names because a site is missing.
+
+The value gives an operator time to repair the link. Without a limit, a site that is gone for good
+would make clients keep removed instances forever.
+"""
 
 
 class Site:
@@ -47,6 +53,7 @@ class Site:
         self.watches = Watches(self.catalog, lambda steps: scheduler().run(steps))
         self.cluster = ""
         """The site's cluster id, or empty until its first snapshot arrives."""
+        self.awaited_until_s = time.monotonic() + AWAIT_S
         self.revision: Revision = 0
         """The last revision of the remote site's log that this replica has applied."""
         self.current_at_s = 0.0
@@ -60,6 +67,11 @@ class Site:
         """The reason why the remote site is disconnected, or empty while it is connected."""
         self.on_change: Callable[[Collection[ServiceName]], None] = lambda _: None
         self.on_first_snapshot: Callable[[], None] = lambda: None
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the site has not been copied yet, and the node still expects the first copy."""
+        return not self.cluster and time.monotonic() < self.awaited_until_s
 
     @property
     def age_ms(self) -> int:
