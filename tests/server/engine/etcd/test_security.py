@@ -260,6 +260,12 @@ async def test_client_logs_in_again_after_a_timeout(
     assert _logins(guarded) > before
 
 
+async def test_leader_is_seen_before_the_login(guarded: EtcdServer) -> None:
+    """Unlike 3.4.23, etcd 3.7.4 requires a token for the member list (GHSA-q8m4-xhhv-38mg)."""
+    with closing(EtcdClient(_user(guarded))) as client:
+        assert await client.has_leader()
+
+
 async def test_rejected_logins_back_off(
     guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

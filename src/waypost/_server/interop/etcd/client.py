@@ -210,7 +210,9 @@ class EtcdClient:
             call, _ = await self._attempt(self._current, rpc.MEMBER_LIST, b"", self._token)
         except TimedOut:
             return False
-        return call.code().name == "OK"
+        # Since 3.6.9, etcd requires a token here, but a login does wait for the disk. The refusal
+        # is enough, because etcd checks for a leader before it checks the token.
+        return call.code().name == "OK" or "user name is empty" in (call.details() or "")
 
     async def database_bytes(self) -> int:
         """Return the size of etcd's database in bytes."""
