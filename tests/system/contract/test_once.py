@@ -11,6 +11,7 @@ from tests.system.processes.cluster import Session
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Deregister, Register, SetHealth
 from waypost.model import Instance
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 LEFT_MAX = 4_000
 
@@ -148,8 +149,10 @@ async def test_writes_that_are_repeated_until_answered_while_nodes_are_lost_happ
 ) -> None:
     """Each deregisters: carried out again, it would hear that there is no such instance."""
     client = f"client-of-{service}"
-    async with rough.peer(rough.names[0], client) as peer:
-        await write(peer, 1, *(registering(service, f"o{turn}") for turn in range(2, LEFT_MAX)))
+    async with rough.peer(rough.names[0], f"provider-of-{service}") as peer:
+        commands = [registering(service, f"o{turn}") for turn in range(2, LEFT_MAX)]
+        for number, start in enumerate(range(0, len(commands), COMMANDS_PER_WRITE_MAX), 1):
+            await write(peer, number, *commands[start : start + COMMANDS_PER_WRITE_MAX])
     losses = asyncio.create_task(lose_one_after_another(rough))
     turn = 1
     while not losses.done() and turn < LEFT_MAX - 2:
