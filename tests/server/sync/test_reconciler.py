@@ -171,6 +171,17 @@ def test_a_mass_disappearance_is_held_back_and_carried_in_the_end(restarts: bool
     assert target.ports() == [99]
 
 
+def test_a_restarted_sync_holds_the_removals_that_an_outage_caused() -> None:
+    source, target, syncs = copied(4)
+    source.truth.clear()
+    syncs.reconcilers[0].note_outage(of_source=True)
+    syncs.turn()
+    syncs.restart()
+    assert [step.action for step in syncs.turn()] == ["hold"] * 4
+    syncs.turn(HOLD_S)
+    assert target.ports() == []
+
+
 def test_a_mass_disappearance_that_arrives_one_by_one_is_held_back_too() -> None:
     source, target, syncs = copied(100)
     while source.truth:

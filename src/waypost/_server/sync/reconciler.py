@@ -296,13 +296,14 @@ class Reconciler:
     def _wait_of_deletions(self, now_s: float) -> float:
         services, counts = self._services.values(), self._disappearances
         moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
+        was_away, self._source_was_away = self._source_was_away, False
         # On the first run, there is no earlier count of source instances to compare with. Use the
-        # number of instances that a previous sync wrote to the target.
+        # number of instances that a previous sync wrote to the target. That sync may have been
+        # delaying their removal after an outage of the source, so assume that there was one.
         if self._is_first:
-            self._is_first = False
+            self._is_first, was_away = False, True
             counts.note(sum(len(each.copies) for each in services), moved, now_s)
         counts.note(sum(len(each.prepared) for each in services), moved, now_s)
-        was_away, self._source_was_away = self._source_was_away, False
         if counts.is_mass(now_s, after_outage=was_away):
             return self._hold_s
         return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
