@@ -144,12 +144,14 @@ class Cluster:
         """Forward a session renewal to the node that owns the session."""
         await self.call(name, RENEW, session.encode())
 
-    async def call(self, name: str, method: str, body: bytes) -> bytes:
+    async def call(
+        self, name: str, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
+    ) -> bytes:
         """Call a method on the named node and return the response body."""
         nids = [hello.nid for hello in self.peers.present if hello.name == name]
         if not nids:
             raise Unavailable(f"Node {name} is not connected. Try again in a moment.")
-        return await self.calls.call(nids[0], method, body)
+        return await self.calls.call(nids[0], method, body, within_s)
 
     async def _renewed(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         node = self._node

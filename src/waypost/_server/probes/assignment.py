@@ -75,6 +75,11 @@ def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
     return structs.replace(check, target=f"{address}{slash}{service}")
 
 
+def is_remote(check: Check) -> bool:
+    """Return True if the check's probes connect to the same target from every node."""
+    return check.kind in DIALLED_KINDS and not _is_on_loopback(check)
+
+
 def _is_on_loopback(check: Check) -> bool:
     if check.kind not in DIALLED_KINDS:
         return False

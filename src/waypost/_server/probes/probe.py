@@ -66,9 +66,8 @@ class Probes:
         except TimeoutError:
             # Do not reword "timed out", because ``_FINDINGS`` in ``_protocol.health_checks``
             # matches that phrase.
-            return ProbeResult(
-                "critical", f"{_head(check)}: timed out after {timeout_s:g} s.", True
-            )
+            output = f"{_head(check)}: timed out after {timeout_s:g} s."
+            return ProbeResult("critical", output, is_slow=True, is_unreachable=True)
         except NotDialled as error:
             output, is_busy = f"{_head(check)}: {error}", error.is_busy
             return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
@@ -76,7 +75,7 @@ class Probes:
         except (OSError, ValueError) as error:
             is_refused = isinstance(error, ConnectionRefusedError)
             output = f"{_head(check)}: {_describe_error(error)}"
-            return ProbeResult("critical", output, is_refused=is_refused)
+            return ProbeResult("critical", output, is_refused=is_refused, is_unreachable=True)
 
     async def _run(self, check: Check) -> ProbeResult:
         if self._scripts is None:

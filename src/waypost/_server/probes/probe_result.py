@@ -25,5 +25,7 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """
     is_busy: bool = False
     """Whether the probe was skipped because too many connections to the target host are open."""
+    is_unreachable: bool = False
+    """Whether the probe timed out or lost its connection, which may be the node's own fault."""
     elsewhere: Check | None = None
     """Another check that must be run to get the final result, for example after a redirect."""

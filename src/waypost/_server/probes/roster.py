@@ -8,7 +8,7 @@ import asyncio
 
 import msgspec
 
-from waypost._protocol.health_checks import CheckKey, CheckState
+from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
 from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.probes.assignment import seed_of
 from waypost.model import ServiceName
@@ -30,6 +30,7 @@ class RosterEntry:
         "is_slow",
         "is_waiting",
         "key",
+        "prober",
         "probes",
         "reap",
         "second",
@@ -51,6 +52,8 @@ class RosterEntry:
         self.is_slow = False
         self.is_waiting = False
         """Whether the check is queued because too many probes are running."""
+        self.prober: NodeName = ""
+        """The member that runs the next probe (see ``peer_probes``)."""
         self.probes: set[asyncio.Task[None]] = set()
         """The running probe tasks. A second probe starts if the first one is slow to complete."""
         self.began_s = 0.0

@@ -7,10 +7,11 @@ that confirm the current status, including repeated TTL reports, cause no log wr
 If a probe's result differs from the current status, the probe is repeated after a short delay. If a
 probe is slow to complete, a second probe starts in parallel. A failure therefore requires two
 failed probes, but is still detected within the interval plus the timeout. A new target has a grace
-period of one interval.
+period of one interval. In a cluster, another member runs the second probe (see ``peer_probes``).
 
-A node that has lost contact with the quorum keeps probing but writes no results. Clients may be
-unable to report TTL checks during that time, so all TTLs restart when the node regains the quorum.
+A node that has lost contact with the quorum keeps probing but writes no results. When it regains
+the quorum, it discards the failures that it has counted and the probes that are still running.
+Clients may have been unable to report TTL checks during the outage, so all TTLs restart as well.
 While many providers are silent together (see ``eviction_pause``), TTL checks do not expire if that
 would leave a service without usable instances, and expired checks deregister no instances.
 
@@ -24,6 +25,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Final
@@ -31,10 +33,11 @@ from typing import Final
 import msgspec
 
 from waypost._protocol.commands import Command, Outcome, ReapCheck, ReportCheck, encode_part
-from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, alias_target
+from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName, alias_target
 from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.probes.alias import result_of_alias
 from waypost._server.probes.assignment import from_outside, owner_of, required_node
+from waypost._server.probes.peer_probes import PROBE, PeerProbes, member_after
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.probes.roster import Roster, RosterEntry
@@ -113,6 +116,7 @@ class CheckRunner:
         """Set up the runner. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
+        self._peer_probes = PeerProbes(node, probes, files)
         self._random = Random()  # This generator is only used for jitter.
         self._loop = asyncio.get_running_loop()
         self._roster = Roster()
@@ -150,6 +154,7 @@ class CheckRunner:
         self._unlisten = lambda: node.observers.check_events.listeners.remove(self._changed)
         if node.peers is not None:
             node.peers.serve(RENEW_TTL, self._on_renewal)
+            node.peers.serve(PROBE, self._peer_probes.serve)
         self._scan(is_first=True)
         self._on_tick()
 
@@ -186,6 +191,8 @@ class CheckRunner:
             self._reconnected_s = self._loop.time()
             for entry in self._roster.entries.values():
                 self._renew(entry)
+                entry.cancel_probes()
+                entry.streak = 0
         self._is_cut_off = self._node.is_cut_off
 
     def _live_members(self) -> tuple[str, ...]:
@@ -233,6 +240,7 @@ class CheckRunner:
             entry.is_mine = True
             self.mine += 1
             entry.streak = 0
+            entry.prober = self._node.name
             check = entry.state.check
             if check.kind == "ttl":
                 self._renew(entry)
@@ -300,20 +308,24 @@ class CheckRunner:
         if not entry.is_mine:
             return
         entry.began_s = self._loop.time()
-        if needs_second(entry.state, entry.streak):
+        if needs_second(entry.state, entry.streak, is_shared=self._is_shared(entry)):
             delay_s = second_s(entry.state.check)
             entry.second = self._loop.call_later(delay_s, self._begin_second, entry, lane)
-        self._probe(entry, lane)
+        self._probe(entry, lane, entry.prober)
+
+    def _is_shared(self, entry: RosterEntry) -> bool:
+        """Return True if another member can confirm that the check's target is unreachable."""
+        return len(self._living) > 1 and self._peer_probes.can_request(entry.state.check)
 
     def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
         """Start a second probe while the first is running, if the concurrency limit allows."""
         entry.second = None
         if lane.free:
-            self._probe(entry, lane)
+            self._probe(entry, lane, member_after(entry.prober, self._living))
 
-    def _probe(self, entry: RosterEntry, lane: _Lane) -> None:
+    def _probe(self, entry: RosterEntry, lane: _Lane, member: NodeName) -> None:
         lane.free -= 1
-        task = self._loop.create_task(self._run(entry))
+        task = self._loop.create_task(self._run(entry, member))
         entry.probes.add(task)
         self._tasks.add(task)
         task.add_done_callback(partial(self._ended, entry, lane))
@@ -327,12 +339,22 @@ class CheckRunner:
         if entry.is_late:
             self._probe_now(entry)
 
-    async def _run(self, entry: RosterEntry) -> None:
+    async def _probe_from(self, member: NodeName, entry: RosterEntry, check: Check) -> ProbeResult:
+        """Probe from ``member`` if possible, and choose the member for the next probe."""
+        result = None
+        if member != self._node.name and member in self._living:
+            result = await self._peer_probes.request(member, entry.key, entry.state.check)
+        if result is None:
+            member, result = self._node.name, await self._probes.probe(check)
+        entry.prober = member_after(member, self._living) if result.status == "critical" else member
+        return result
+
+    async def _run(self, entry: RosterEntry, member: NodeName) -> None:
         check = requested = entry.state.check
         if self._best_node(entry, self._members) not in ("", self._node.name):
             requested = from_outside(self._node.catalog, entry.key, check)
         try:
-            result = await self._probes.probe(requested)
+            result = await self._probe_from(member, entry, requested)
         except Exception as error:
             log.exception("The probe for check %s failed unexpectedly.", entry.key)
             result = ProbeResult("critical", f"The probe failed: {error}")
@@ -341,6 +363,11 @@ class CheckRunner:
         if entry.second is not None:  # Cancel the scheduled second probe, which is not needed.
             entry.second.cancel()
             entry.second = None
+        if result.status == "critical" and entry.state.status != "critical":
+            # This node may have just lost its network, which it takes seconds to notice. A write
+            # would wait in a queue and be committed after the outage, so wait for the quorum here.
+            with suppress(WaypostError):
+                await self._node.barrier()
         this = asyncio.current_task()
         assert this is not None
         entry.probes.discard(this)
@@ -381,6 +408,8 @@ class CheckRunner:
             return
         entry.appears_by_s = 0.0
         is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
+        if result.is_unreachable and entry.streak == -1 and self._is_shared(entry):
+            is_first = is_other = False  # Only one member has failed to reach the target so far.
         if is_first or is_other or (is_sure and result.status != state.status):
             self._propose(entry, result)
         elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:

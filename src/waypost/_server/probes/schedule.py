@@ -66,16 +66,17 @@ def appears_in_s(check: Check, left_s: float) -> float:
     return min(left_s, max(SOON_S, check.interval_ms / 1000 - left_s))
 
 
-def needs_second(state: CheckState, streak: int) -> bool:
+def needs_second(state: CheckState, streak: int, *, is_shared: bool = False) -> bool:
     """Return True if a second probe may start while the first probe is still running.
 
     A second probe speeds up failure detection if the check is not critical yet and needs more than
-    one failure to become critical. Script checks never run in parallel.
+    one failure to become critical. A timeout always needs a second failure if ``is_shared`` says
+    that another member can probe the target. Script checks never run in parallel.
     """
     is_known_well = bool(state.output) and state.status != "critical"
     if state.check.kind == "script":
         return False
-    return is_known_well and streak >= 0 and state.check.down_after > 1
+    return is_known_well and streak >= 0 and (is_shared or state.check.down_after > 1)
 
 
 def judge(check: Check, known: CheckStatus, found: CheckStatus, streak: int) -> tuple[bool, int]:

@@ -88,7 +88,7 @@ class PeerNodes(Protocol):
         """Forward a session renewal to the node that owns the session."""
         ...
 
-    async def call(self, name: str, method: str, body: bytes) -> bytes:
+    async def call(self, name: str, method: str, body: bytes, within_s: float = ...) -> bytes:
         """Call a method that the named node has registered with ``serve``."""
         ...
 
