@@ -151,8 +151,8 @@ async def test_writes_that_are_repeated_until_answered_while_nodes_are_lost_happ
     client = f"client-of-{service}"
     async with rough.peer(rough.names[0], f"provider-of-{service}") as peer:
         commands = [registering(service, f"o{turn}") for turn in range(2, LEFT_MAX)]
-        for number, start in enumerate(range(0, len(commands), COMMANDS_PER_WRITE_MAX), 1):
-            await write(peer, number, *commands[start : start + COMMANDS_PER_WRITE_MAX])
+        for frame_id, start in enumerate(range(0, len(commands), COMMANDS_PER_WRITE_MAX), 1):
+            await write(peer, frame_id, *commands[start : start + COMMANDS_PER_WRITE_MAX])
     losses = asyncio.create_task(lose_one_after_another(rough))
     turn = 1
     while not losses.done() and turn < LEFT_MAX - 2:
