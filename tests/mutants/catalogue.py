@@ -763,7 +763,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "L2",
         "providers-that-fall-silent-together-are-evicted",
         "waypost._server.registry.sessions.leases",
-        "if self._pause.keeps(held.id):",
+        "if self._pause.keeps(held.id, interval_ns=held.interval_ns):",
         "if False:",
         ("simulate",),
     ),

@@ -106,7 +106,7 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     """Evict suspect instances whose sessions have expired, up to the eviction rate limit."""
 
 
-SilenceStage = Literal["overdue", "kept", "heard"]
+SilenceStage = Literal["overdue", "kept", "heard", "repeated"]
 
 
 class ReportSilence(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
@@ -115,7 +115,8 @@ class ReportSilence(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=Fal
     The stage is "overdue" when most of the lease has passed, "kept" when the lease has ended but
     eviction is paused, and "heard" when the lease has been renewed. A session's instances become
     suspect in the second stage, and are trusted again in the third. The command has no effect if
-    the session has reattached in the meantime.
+    the session has reattached in the meantime. A "repeated" report changes no instance, and only
+    informs the nodes that have missed a "kept" report.
     """
 
     stage: SilenceStage

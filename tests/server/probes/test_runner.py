@@ -242,6 +242,38 @@ async def test_silent_ttl_checks_expire_if_another_instance_is_usable(world: Wor
     await world.until(lambda: all(world.record(name).health == "critical" for name in names))
 
 
+async def test_eviction_pause_learns_how_often_a_ttl_check_is_renewed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    intervals_ns: list[int] = []
+
+    def keeps(_: object, *, interval_ns: int, **__: bool) -> bool:
+        intervals_ns.append(interval_ns)
+        return True
+
+    monkeypatch.setattr(world.node.eviction_pause, "keeps", keeps)
+    await world.register()
+    await world.put(Check("ttl", ttl_ms=100), status="passing")
+    await until(lambda: bool(intervals_ns))
+
+    assert await world.runner.renew_ttl(world.state())
+
+    await until(lambda: intervals_ns[-1] > intervals_ns[0])
+
+
+async def test_restarted_node_waits_one_ttl_before_it_deregisters_an_instance(world: World) -> None:
+    await world.runner.stop()
+    for name, ttl_ms in (("long", 3_600_000), ("short", 100)):
+        await world.register(name)
+        check = Check("ttl", ttl_ms=ttl_ms, interval_ms=0, timeout_ms=0, deregister_after_ms=1)
+        await world.registry.write([PutCheck("orders", name, "", check, "critical")])
+
+    world.runner.start()
+
+    await until(lambda: "short" not in (world.node.catalog.service("orders") or ()))
+    assert world.record("long").health == "critical"
+
+
 async def test_a_report_through_the_log_keeps_a_ttl_check_alive_too(world: World) -> None:
     await world.register()
     await world.put(Check("ttl", ttl_ms=300), status="passing")

@@ -114,6 +114,20 @@ class Cluster:
                 self.write(*commands)
                 listener.completed(0, 0, [])
 
+    def restart(self, name: str) -> None:
+        self.nodes[name] = Liveness(self.owners[name])
+        self.nodes[name].reconcile(self.now_ns)
+
+    def renew(self, offsets_s: dict[Provider, int], interval_s: int, seconds: int) -> None:
+        """Run while each provider renews at its own offset, as the holder of an HTTP lease does."""
+        for _ in range(seconds):
+            for provider, offset_s in offsets_s.items():
+                sessions = self.nodes[provider.node].sessions
+                held = sessions.find(provider.session)
+                if held is not None and (self.now_ns // S - 1) % interval_s == offset_s:
+                    sessions.renewed(held, self.now_ns)
+            self.run(1)
+
     def usable(self, service: str) -> int:
         return len(resolvable(self.catalog.records(service)))
 
@@ -250,6 +264,51 @@ def test_pause_of_a_lost_nodes_sessions_keeps_its_bound_across_a_leader_change()
 
     cluster.run(16)
     assert cluster.registered("orders") == 0
+
+
+def test_pause_and_its_bound_survive_a_restart_of_every_node() -> None:
+    cluster = Cluster()
+    silence(cluster.provide("orders", 3))
+    for name in "abc":
+        cluster.run(40)
+        cluster.restart(name)
+
+    cluster.run(PAUSE_S - 120)
+    assert (cluster.registered("orders"), cluster.paused) == (3, {3})
+
+    cluster.run(16)
+    assert (cluster.registered("orders"), cluster.paused) == (0, {0})
+
+
+def rare_renewers(*offsets_s: int) -> tuple[Cluster, dict[Provider, int]]:
+    """Return a cluster at second 12, whose providers renew a lease of 9 s every 6 s."""
+    cluster = Cluster()
+    providers = {silence(cluster.provide(f"s{n}", 1))[0]: at for n, at in enumerate(offsets_s)}
+    cluster.renew(providers, 6, 12)
+    return cluster, providers
+
+
+@pytest.mark.parametrize(
+    ("offsets_s", "kept"), [((0, 2, 4), [1, 1, 1]), ((0, 5, 5), [0, 1, 1]), ((0, 2), [0, 0])]
+)
+def test_providers_that_renew_at_different_times_count_as_silent_together(
+    offsets_s: tuple[int, ...], kept: list[int]
+) -> None:
+    cluster, _ = rare_renewers(*offsets_s)
+
+    cluster.run(13)
+
+    assert [cluster.registered(f"s{n}") for n in range(len(kept))] == kept
+    assert cluster.paused == {sum(kept)}
+
+
+def test_one_crashed_provider_among_rare_renewers_is_evicted_on_time() -> None:
+    cluster, providers = rare_renewers(0, 1, 2)
+    del providers[next(iter(providers))]
+
+    cluster.renew(providers, 6, 3)
+
+    assert [cluster.registered(f"s{n}") for n in range(3)] == [0, 1, 1]
 
 
 def test_sessions_are_trusted_again_when_their_lost_node_returns() -> None:

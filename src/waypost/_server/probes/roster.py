@@ -33,6 +33,8 @@ class RosterEntry:
         "prober",
         "probes",
         "reap",
+        "renewal_interval_s",
+        "renewed_s",
         "second",
         "seed",
         "state",
@@ -64,7 +66,9 @@ class RosterEntry:
         The value is 0 once this grace period is over.
         """
         self.streak = 0
-        self.due_s = 0.0
+        self.due_s = self.renewed_s = 0.0
+        self.renewal_interval_s = 0.0
+        """The longest time that the provider has taken to renew a TTL check."""
         self.timer: asyncio.TimerHandle | None = None
         self.second: asyncio.TimerHandle | None = None
         self.reap: asyncio.TimerHandle | None = None

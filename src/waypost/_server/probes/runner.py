@@ -44,6 +44,7 @@ from waypost._server.probes.roster import Roster, RosterEntry
 from waypost._server.probes.schedule import appears_in_s, judge, needs_second, next_s, second_s
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
+from waypost._server.registry.sessions.eviction_pause import OVERDUE_SHARE
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import ServiceName
 
@@ -81,11 +82,6 @@ RETRY_S: Final = 1.0
 """The delay before retrying a write that expires a TTL check or deregisters an instance.
 
 The delay gives the first attempt time to commit.
-"""
-OVERDUE_SHARE: Final = 0.75
-"""The share of its TTL after which a check that was not renewed is reported as silent.
-
-Spring Cloud Consul renews after two thirds of the TTL, which must not cause a report.
 """
 TTL_EXPIRED: Final = "TTL expired"
 """The start of the output of a TTL check that was not renewed in time."""
@@ -137,7 +133,7 @@ class CheckRunner:
         self._unlisten: Callable[[], None] = lambda: None
         self._is_cut_off = False
         self._reconnected_s = 0.0
-        """The event loop time at which this node last regained contact with the quorum."""
+        """The event loop time at which this node last restarted or regained the quorum."""
         self._has_warned = False
         """True once a warning about a skipped probe has been logged.
 
@@ -156,6 +152,9 @@ class CheckRunner:
             node.peers.serve(RENEW_TTL, self._on_renewal)
             node.peers.serve(PROBE, self._peer_probes.serve)
         self._scan(is_first=True)
+        if self._roster.entries:
+            # A restarted node does not know yet whether eviction is paused.
+            self._reconnected_s = self._loop.time()
         self._on_tick()
 
     async def stop(self) -> None:
@@ -451,9 +450,10 @@ class CheckRunner:
                 continue
             check = entry.state.check
             if check.kind == "ttl":
-                self._renew(entry)
                 if (state := self._state(entry)) and not state.output.startswith(TTL_EXPIRED):
-                    self._node.eviction_pause.heard(key)
+                    self._heard(entry)
+                else:
+                    self._renew(entry)
             elif is_again and check.kind != "manual":
                 # Read the state from the catalog, because ``entry.state`` may be stale.
                 state = self._state(entry)
@@ -493,12 +493,19 @@ class CheckRunner:
             # The check may have just expired. A renewal would then change the check's status, and
             # that requires a log write.
             return False
-        self._renew(entry)
-        self._node.eviction_pause.heard(key)
+        self._heard(entry)
         return True
 
+    def _heard(self, entry: RosterEntry) -> None:
+        """Record a renewal by the check's provider."""
+        interval_s = self._loop.time() - entry.renewed_s
+        entry.renewal_interval_s = max(entry.renewal_interval_s, interval_s)
+        self._renew(entry)
+        self._node.eviction_pause.heard(entry.key)
+
     def _renew(self, entry: RosterEntry) -> None:
-        entry.due_s = self._loop.time() + entry.state.check.ttl_ms / 1000
+        entry.renewed_s = self._loop.time()
+        entry.due_s = entry.renewed_s + entry.state.check.ttl_ms / 1000
 
     def _on_ttl_timer(self, entry: RosterEntry) -> None:
         """Expire a TTL check if it was not renewed in time, and reschedule the check's timer."""
@@ -546,7 +553,9 @@ class CheckRunner:
             lock_session = catalog.lock_sessions.find(name)
             if lock_session is not None and not references.isdisjoint(depends_on(lock_session)):
                 return False
-        return self._node.eviction_pause.keeps(entry.key, only_if_all_silent=True)
+        return self._node.eviction_pause.keeps(
+            entry.key, interval_ns=int(entry.renewal_interval_s * 1e9), only_if_all_silent=True
+        )
 
     # Proposals
 

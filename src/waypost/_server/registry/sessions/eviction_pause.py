@@ -17,12 +17,18 @@ The pause ends ``PAUSE_NS`` after the provider's lease at the latest. The rate l
 ``catalog.eviction`` applies afterward. Lock sessions have no instances, so they are never kept.
 
 Only one node monitors each provider. That node writes a ``ReportSilence`` command shortly before
-the lease ends, so all nodes know about the other silent providers when the first lease ends. The
-reports are not part of snapshots, because a node that has missed some only evicts sooner.
+the lease ends. Providers that renew rarely are reported far apart, even if they lost the registry
+at the same instant. A provider therefore still counts after its eviction, and two silent providers
+are kept until a third would have been reported. A single silent provider is evicted on time,
+because nothing distinguishes it from a crashed one.
+
+The reports are not part of snapshots. Instead, the nodes repeat them during a pause, so a node that
+has restarted or joined learns about the pause before the leases that it monitors end.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
@@ -52,6 +58,21 @@ RECOVERY_NS: Final = 10_000_000_000
 
 Providers return one by one. The time is longer than the client's maximum reconnection backoff.
 """
+OVERDUE_SHARE: Final = 0.7
+"""The share of its lease after which a silent provider is reported at the latest.
+
+Spring Cloud Consul renews after two thirds of the TTL, which must not cause a report.
+"""
+_DELIVERY_NS: Final = 1_000_000_000
+"""The time that a report may take to reach the other nodes, which allows for a slow disk."""
+_REPEATS_PER_LEASE: Final = 3
+"""How often a report is repeated per lease. A restarted node can then miss one repetition."""
+_REPEATS_MAX: Final = 256
+"""The maximum number of reports that a node repeats per second.
+
+The limit keeps the log small. In a larger outage, a restarted node finds enough silent providers
+among its own.
+"""
 _SECOND_NS: Final = 1_000_000_000
 _K = TypeVar("_K")
 
@@ -69,6 +90,9 @@ class _Silence(msgspec.Struct):
     instances: list[InstanceKey]
     is_kept: bool = False
     keep_until_ns: int = 0
+    is_waiting: bool = False
+    """True if too few providers were silent when this node last decided about the subject."""
+    reported_ns: int = 0
 
 
 class EvictionPause:
@@ -87,7 +111,9 @@ class EvictionPause:
         self._all_silent: set[ServiceName] = set()
         """The services that had no responsive instance when last examined, within this second."""
         self._reports: list[ReportSilence] = []
-        self._swept_ns = 0
+        self._evicted: deque[_Silence] = deque(maxlen=TOGETHER_MIN - 1)
+        """The silences that most recently ended with an eviction."""
+        self._swept_ns = self._repeated_ns = 0
         self.instances_kept = 0
         """The number of instances whose eviction is paused."""
 
@@ -127,11 +153,14 @@ class EvictionPause:
         if (silence := self._silences.get(subject)) is not None:
             self._report(silence, "heard")
 
-    def keeps(self, subject: Subject, *, only_if_all_silent: bool = False) -> bool:
+    def keeps(
+        self, subject: Subject, *, interval_ns: int = 0, only_if_all_silent: bool = False
+    ) -> bool:
         """Decide whether to keep a subject whose lease has ended. Call this again periodically.
 
-        If ``only_if_all_silent`` is true, the subject is kept only while all usable instances of
-        its service are silent.
+        ``interval_ns`` is the longest time between two of the subject's renewals, if known. If
+        ``only_if_all_silent`` is true, the subject is kept only while all usable instances of its
+        service are silent.
         """
         silence, now_ns = self._silences.get(subject), self._clock()
         if silence is None:
@@ -141,11 +170,16 @@ class EvictionPause:
             silence.instances = instances
             self._count(silence, 1)
         is_needed = self._is_all_silent if only_if_all_silent else self._exceeds_silent_share
-        if (silence.is_kept or self._are_enough_silent(silence)) and any(
-            map(is_needed, {service for service, _ in instances})
-        ):
-            silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
-        is_kept = bool(instances) and now_ns < min(silence.keep_until_ns, silence.limit_ns)
+        is_paused = silence.is_kept and not silence.is_waiting
+        together = TOGETHER_MIN if is_paused else self._count_together(silence)
+        silence.is_waiting = together < TOGETHER_MIN
+        until_ns = silence.keep_until_ns
+        if together > 1 and any(map(is_needed, {service for service, _ in instances})):
+            if silence.is_waiting:
+                until_ns = max(until_ns, _all_reported_ns(silence, interval_ns))
+            else:
+                until_ns = silence.keep_until_ns = now_ns + max(RECOVERY_NS, silence.lease_ns)
+        is_kept = bool(instances) and now_ns < min(until_ns, silence.limit_ns)
         if is_kept != silence.is_kept:
             self._report(silence, "kept" if is_kept else "overdue")
         return is_kept
@@ -157,12 +191,13 @@ class EvictionPause:
         for report in applied.silences:
             if report.stage == "heard":
                 self._end(report.subject)
-            elif silence := self._silences.get(report.subject) or self._begin(report):
-                self._count(silence, -1)
-                silence.is_kept = report.stage == "kept"
-                self._count(silence, 1)
+            else:
+                self._learn(report)
         if self._silences:
+            evicted = {record.session for record, _ in applied.evicted}
             for session_id in applied.reattached:
+                if session_id in evicted and session_id in self._silences:
+                    self._evicted.append(self._silences[session_id])
                 self._end(session_id)
 
     def restored(self, own: Iterable[Session]) -> None:
@@ -174,6 +209,12 @@ class EvictionPause:
 
     def take_reports(self) -> list[ReportSilence]:
         """Return the reports that this node must write to the log."""
+        now_ns = self._clock()
+        if self.instances_kept and now_ns - self._repeated_ns >= _SECOND_NS:
+            self._repeated_ns = now_ns
+            for silence in islice(self._due_for_repeat(now_ns), _REPEATS_MAX):
+                silence.reported_ns = now_ns
+                self._report(silence, "repeated")
         reports, self._reports = self._reports, []
         return reports
 
@@ -185,6 +226,12 @@ class EvictionPause:
             for subject in list(self._obsolete(now_ns)):
                 self._end(subject)
 
+    def _due_for_repeat(self, now_ns: int) -> Iterator[_Silence]:
+        for silence in self._silences.values():
+            due_ns = silence.reported_ns + silence.lease_ns // _REPEATS_PER_LEASE
+            if silence.is_kept and due_ns <= now_ns < silence.limit_ns:
+                yield silence
+
     def _obsolete(self, now_ns: int) -> Iterator[Subject]:
         find = self._catalog().checks.find
         for subject, silence in self._silences.items():
@@ -194,19 +241,25 @@ class EvictionPause:
 
     # The conditions
 
-    def _are_enough_silent(self, silence: _Silence) -> bool:
-        """Return True if enough providers fell silent within one lease of this one."""
+    def _count_together(self, silence: _Silence) -> int:
+        """Count the providers that fell silent with this one, up to ``TOGETHER_MIN``."""
         own, others = 0, set[str]()
+        for owner, count in self._owners_within_lease(silence):
+            if owner == silence.owner:
+                own += count
+            else:
+                others.add(owner)
+            if own + len(others) >= TOGETHER_MIN:
+                return TOGETHER_MIN
+        return own + len(others)
+
+    def _owners_within_lease(self, silence: _Silence) -> Iterator[tuple[str, int]]:
         for second, owners in self._by_second.items():
             if abs(second - silence.since_ns // _SECOND_NS) <= 1 + silence.lease_ns // _SECOND_NS:
-                for owner, count in owners.items():
-                    if owner == silence.owner:
-                        own += count
-                    else:
-                        others.add(owner)
-                    if own + len(others) >= TOGETHER_MIN:
-                        return True
-        return False
+                yield from owners.items()
+        for evicted in self._evicted:
+            if abs(evicted.since_ns - silence.since_ns) < min(evicted.lease_ns, silence.lease_ns):
+                yield evicted.owner, 1
 
     def _exceeds_silent_share(self, service: ServiceName) -> bool:
         size = len(self._catalog().service(service) or ())
@@ -233,6 +286,22 @@ class EvictionPause:
             record = (catalog.service(subject[0]) or {}).get(subject[1])
             records = [] if record is None else [record]
         return [key_of(record) for record in records if record.health != "draining"]
+
+    def _learn(self, report: ReportSilence) -> None:
+        now_ns, known = self._clock(), self._silences.get(report.subject)
+        if known and known.since_ns > now_ns - report.silent_ms * 1_000_000 + _SECOND_NS:
+            # This node missed the start of the silence, from which the pause's limit is counted.
+            self._end(report.subject)
+            known = None
+        if (silence := known or self._begin(report)) is None:
+            return
+        silence.reported_ns = now_ns
+        # Neither a repetition nor the first report of a restarted node is a new decision.
+        is_first = report.stage == "overdue" and report.silent_ms < report.ttl_ms
+        if known is None or not (is_first or report.stage == "repeated"):
+            self._count(silence, -1)
+            silence.is_kept = report.stage != "overdue"
+            self._count(silence, 1)
 
     def _begin(self, report: ReportSilence) -> _Silence | None:
         instances = self._instances_of(report.subject)
@@ -261,6 +330,14 @@ class EvictionPause:
         silent_ms = (self._clock() - silence.since_ns) // 1_000_000
         report = msgspec.structs.replace(silence.report, stage=stage, silent_ms=silent_ms)
         self._reports.append(report)
+
+
+def _all_reported_ns(silence: _Silence, interval_ns: int) -> int:
+    """Return the time by which all providers with the same lease and outage have been reported."""
+    # The outage began before this provider's next renewal was due.
+    outage_ns = silence.since_ns + min(interval_ns, silence.lease_ns)
+    reported_ns = outage_ns + int(OVERDUE_SHARE * silence.lease_ns)
+    return reported_ns + _DELIVERY_NS if reported_ns > silence.since_ns + silence.lease_ns else 0
 
 
 def _add(counters: dict[_K, Counter[str]], key: _K, name: str, amount: int) -> None:

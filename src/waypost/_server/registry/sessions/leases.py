@@ -100,6 +100,7 @@ class OwnedSession:
         "deadline_ns",
         "grace_ns",
         "id",
+        "interval_ns",
         "is_expiring",
         "last_contact_ns",
         "renewed_ns",
@@ -116,6 +117,8 @@ class OwnedSession:
         self.last_contact_ns = now_ns
         self.renewed_ns = 0
         """The time of the last renewal. Unlike ``last_contact_ns``, it is never extended."""
+        self.interval_ns = 0
+        """The longest time that the client has taken to renew the lease."""
         self.connection: SessionConnection | None = None
         self.deadline_ns = now_ns + ttl_ns
         self.is_expiring = False
@@ -179,7 +182,9 @@ class OwnedSessions:
 
     def renewed(self, held: OwnedSession, now_ns: int) -> None:
         """Record an explicit renewal of a session's lease."""
+        held.interval_ns = max(held.interval_ns, now_ns - held.last_contact_ns)
         held.last_contact_ns = held.renewed_ns = now_ns
+        self._pause.heard(held.id)
 
     def ended(self, session: str) -> None:
         """Stop tracking a session that has ended or moved to another node."""
@@ -308,7 +313,7 @@ class OwnedSessions:
                 lapsed.append(held)
         # Decide only now, because each decision depends on which other sessions are silent.
         for held in dict.fromkeys(lapsed):
-            if self._pause.keeps(held.id):
+            if self._pause.keeps(held.id, interval_ns=held.interval_ns):
                 if held.connection is not None:
                     held.connection.ping()
                 self._push(held, now_ns + min(held.ttl_ns // PINGS_PER_LEASE, _KEPT_NS))
