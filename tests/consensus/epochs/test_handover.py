@@ -274,6 +274,29 @@ def test_a_learner_whose_disk_lost_something_is_not_made_a_member() -> None:
         cluster.change(cluster.leader(), "raft", 1, 2, 3, 4)
 
 
+@pytest.mark.parametrize("has_left", [True, False])
+def test_learner_starts_if_the_record_of_its_epoch_is_lost(has_left: bool) -> None:
+    cluster = clustered("raft", 1, 2, 3)
+    cluster.add(4)
+    four = cluster.nodes[4]
+    four.member.peer_connected(cluster.now, 1)
+    cluster.run(300)
+    first = four.status.epoch
+    cluster.change(cluster.leader(), "paxos", 1, 2, 3)
+    leader = makes_progress(cluster, 2)
+    four.crash(0)
+    boot = four.disk.boot
+    hard = HardState(commit=boot.hard.commit, suspect=True)
+    left = boot.epoch if has_left else None
+    four.disk.boot = msgspec.structs.replace(boot, hard=hard, epoch=first, left=left)
+
+    four.start()
+    cluster.run(1_000)
+
+    assert is_at(cluster, 4, 2)
+    assert four.status.commit == cluster.nodes[leader].status.commit
+
+
 def test_all_members_are_replaced_though_the_old_ones_crash_before_they_tell() -> None:
     cluster = clustered("raft", 1, 2, 3)
     cluster.append(1, b"precious")

@@ -123,7 +123,12 @@ class Handover:
         if known.coming is None and epoch is not None and known.is_member(epoch):
             self._run_core(epoch, boot, may_lead_first=False)
         else:
-            commit = boot.snap.index if is_lost else boot.hard.commit
+            # If the record that started the next epoch is damaged, the commit index can lie in that
+            # epoch. Starting it again discards its entries, so they must not count as committed.
+            end = boot.snap.index + count_before(boot.entries, epoch, None)
+            if known.coming is not None:
+                end = known.coming.first - 1
+            commit = boot.snap.index if is_lost else min(boot.hard.commit, end)
             self.learner_log = LearnerLog(boot.snap, boot.entries, commit, boot.faulty)
             self.commit = self.learner_log.commit
             if known.coming is not None:
