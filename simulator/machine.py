@@ -25,7 +25,7 @@ from simulator.oracle import Oracle
 from simulator.plan import MS, Setting
 from simulator.process import Process
 from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, SnapshotMeta, Write
-from waypost._consensus.core.epoch import Peer
+from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MakeCore, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
@@ -69,6 +69,8 @@ class Machine:
         self.stalled_until: Ns = 0
         self.is_sync_to_fail = False
         self.drive: MemoryDrive
+        self._first_epoch: Epoch | None = None
+        """The epoch that a real node stores in its identity file before it opens its log."""
         self._setting = setting
         self._rng = rng
         self._environment = environment
@@ -106,7 +108,7 @@ class Machine:
 
     def new_disk(self, nid: Nid) -> None:
         """Start over as a new node, with an empty disk."""
-        self.nid = nid
+        self.nid, self._first_epoch = nid, None
         choose = self._rng.randrange
         if self._setting.real_wal:
             self.drive = WalDrive(choose, cluster=CLUSTER, node=nid)
@@ -152,7 +154,17 @@ class Machine:
         process = self.process
         self.settle()  # This stops the process if the node was removed.
         self._oracle.resumes(self.nid, process.applied)
+        if self._first_epoch is not None and boot.epoch is None and boot.left is None:
+            self.bootstrap(self._first_epoch)
         return True
+
+    def bootstrap(self, epoch: Epoch) -> None:
+        """Begin the cluster's first epoch, now and after any restart that finds none in the log."""
+        self._first_epoch = epoch
+        if self.process is not None:
+            now = self.clock.read(self._environment.now)
+            self.process.at(now).begin_epoch(now, epoch)
+            self.settle()
 
     def stop(self) -> None:
         """Stop the process cleanly, so that it must resume with the state that it has applied."""

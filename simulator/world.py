@@ -165,10 +165,8 @@ class World:
         for machine in self.machines:
             self.start(machine)
         for machine in self.machines:
-            if machine.nid in self.first_epoch.members and machine.process is not None:
-                local = machine.clock.read(0)
-                machine.process.at(local).begin_epoch(local, self.first_epoch)
-                machine.settle()
+            if machine.nid in self.first_epoch.members:
+                machine.bootstrap(self.first_epoch)
         for client in self.clients:
             client.start()
         for fault in self.plan.faults:
