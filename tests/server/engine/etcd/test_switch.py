@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from tests.integrations.replicas import until
 from tests.server.cluster.test_peer_nodes import World, has, register, scenario
 from tests.server.engine.etcd.servers import EtcdServer
 
@@ -123,6 +124,21 @@ async def test_all_nodes_are_started_anew_and_go_on_in_etcd(
         await is_there(world, "before", "after")
         await switch(world.nodes["b"], "raft", settings)
         await is_there(world, "before", "after")
+
+
+async def test_node_that_stops_while_it_leaves_etcd_ends_its_lease(
+    tmp_path: Path, settings: EtcdSettings
+) -> None:
+    async with scenario(tmp_path) as world:
+        await switch(world.nodes["a"], "etcd", settings)
+        logs = world.nodes["a"].node.engine._external_logs
+        leases = logs.present.node_leases
+        await until(lambda: leases.tasks)
+
+        logs._leave()
+        await logs.stop()
+
+        assert all(task.done() for task in leases.tasks)
 
 
 @pytest.mark.parametrize("comes_back_in", ["etcd", "raft"])

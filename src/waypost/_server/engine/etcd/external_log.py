@@ -330,6 +330,7 @@ class EtcdLogs:
         self._settings = settings
         self._engine: MemberEngine | None = None
         self._finishing: set[asyncio.Task[None]] = set()
+        self._is_stopping = False
         self._ready: tuple[EtcdSettings, EtcdClient] | None = None
 
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> ExternalCore:
@@ -387,8 +388,8 @@ class EtcdLogs:
 
     async def stop(self) -> None:
         """Finish the writes in flight and disconnect from etcd."""
-        for task in self._finishing:
-            task.cancel()
+        # Do not cancel these tasks, which would leave the leases of earlier epochs running.
+        self._is_stopping = True
         await asyncio.gather(*self._finishing, return_exceptions=True)
         present, self.present = self.present, None
         if present is not None:
@@ -439,8 +440,9 @@ class EtcdLogs:
 
         try:
             await over.leave()
-            await _until(is_followed)  # Wait until the next epoch no longer needs this data.
-            if engine.member_status.epoch.first_leader == self._me.nid:
+            # Wait until the next epoch no longer needs this data.
+            await _until(lambda: is_followed() or self._is_stopping)
+            if not self._is_stopping and engine.member_status.epoch.first_leader == self._me.nid:
                 await clear(over.client, over.keys)
                 log.info("Deleted the data of epoch %d from etcd.", number)
         except WaypostError as error:
