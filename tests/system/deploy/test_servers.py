@@ -28,6 +28,8 @@ STARTS = {
 }
 
 
+# Each case needs a whole core to keep up with its traffic, so the cases must not overlap.
+@pytest.mark.xdist_group("restarts")
 @pytest.mark.parametrize("server", SERVERS)
 async def test_no_call_fails_in_a_rolling_restart_and_no_idempotent_one_by_a_fault(
     server: str,
