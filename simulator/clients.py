@@ -195,7 +195,11 @@ class SimulatedClient:
         if not self._is_ending and now - self._called > self._gives_up_after:
             self._give_up(now)
             return
-        self._machine = self._rng.randrange(self._machines)
+        if self._is_ending:
+            # Random choices could miss the repaired machines until the run's time is up.
+            self._machine = (self._machine + 1) % self._machines
+        else:
+            self._machine = self._rng.randrange(self._machines)
         self._attempt(now)
 
     def reply(self, now: Ns, reply: Reply) -> None:
