@@ -13,6 +13,7 @@ from waypost._server.probes import runner as runner_module
 from waypost._server.probes.peer_probes import PeerProbes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.probes.runner import CheckRunner
+from waypost._server.probes.schedule import second_s
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unavailable
@@ -139,6 +140,19 @@ async def test_a_check_is_critical_only_if_two_members_fail(
     await until(lambda: world.health() == "critical")
     world.there.conduct = passes
     await until(lambda: world.health() == "passing")
+
+
+async def test_another_member_confirms_a_timeout_after_the_probing_member_has_left(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def times_out() -> ProbeResult:
+        await asyncio.sleep(2 * second_s(CHECK))
+        return await fails()
+
+    world.add_member(monkeypatch)
+    world.runner._roster.entries[KEY].prober = "departed"
+    world.here.conduct = times_out
+    await world.expect_no_write(world.there)
 
 
 async def test_an_error_response_needs_no_confirmation(

@@ -344,7 +344,9 @@ class CheckRunner:
         if member != self._node.name and member in self._living:
             result = await self._peer_probes.request(member, entry.key, entry.state.check)
         if result is None:
-            member, result = self._node.name, await self._probes.probe(check)
+            # Record the fallback now, so that an overlapping probe does not run here as well.
+            member = entry.prober = self._node.name
+            result = await self._probes.probe(check)
         entry.prober = member_after(member, self._living) if result.status == "critical" else member
         return result
 
