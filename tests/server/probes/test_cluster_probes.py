@@ -24,7 +24,7 @@ KEY = ("orders", "o-1", "", "tcp")
 
 
 class Network:
-    """One node's way to the target. It replaces ``Probes``."""
+    """A fake ``Probes`` that simulates one node's connection to the target."""
 
     def __init__(self) -> None:
         self.began = 0

@@ -38,7 +38,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def member_after(member: NodeName, members: Sequence[NodeName]) -> NodeName:
-    """Return the next of ``members`` in a circle, or "" if ``member`` is not one of them."""
+    """Return the member after ``member``, wrapping around, or "" if ``member`` is not listed."""
     return members[(members.index(member) + 1) % len(members)] if member in members else ""
 
 

@@ -70,8 +70,8 @@ def needs_second(state: CheckState, streak: int, *, is_shared: bool = False) -> 
     """Return True if a second probe may start while the first probe is still running.
 
     A second probe speeds up failure detection if the check is not critical yet and needs more than
-    one failure to become critical. A timeout always needs a second failure if ``is_shared`` says
-    that another member can probe the target. Script checks never run in parallel.
+    one failure to become critical. ``is_shared`` means that another member can probe the target. A
+    timeout then always needs a second failure. Script checks never run in parallel.
     """
     is_known_well = bool(state.output) and state.status != "critical"
     if state.check.kind == "script":
