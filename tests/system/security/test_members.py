@@ -221,14 +221,33 @@ async def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_p
         ) as operator:
             for _ in range(2):
                 operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
-            kinds = []
+            frames = []
             with contextlib.suppress(EOFError):
                 while True:
-                    kinds.append((await operator.frame())[0])
+                    frames.append(await operator.frame())
 
-        assert kinds.count(wire.ALLOWED) == 1
+        assert [frame[0] for frame in frames].count(wire.ALLOWED) == 1, frames
         await all_connected(world)
         assert world.up["a"].node.catalog.trust.fingerprint == world.up["c"].node.fingerprint
+
+
+async def test_rotation_is_confirmed_if_access_changes_while_the_secret_is_stored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scenario(tmp_path) as world:
+        await world.start("a", must_be_secured=True)
+        a, flush = world.up["a"], NodeKeys.flush
+
+        async def flush_during_access_change(keys: NodeKeys) -> None:
+            for callback in list(a.node.on_new_access):
+                callback()
+            await flush(keys)
+
+        monkeypatch.setattr(NodeKeys, "flush", flush_during_access_change)
+        async with connected(a, connection_string_for(a).partition("@")[0]) as operator:
+            operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
+
+            assert (await operator.frame())[0] == wire.ALLOWED
 
 
 async def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: Path) -> None:

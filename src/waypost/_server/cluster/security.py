@@ -152,9 +152,9 @@ class ClusterSecurity:
         operator.changes_of_secret += 1
         try:
             await self._commit(principal, [command])
+            await self._keys.flush()  # The operator may read the new secret from its file.
         finally:
             operator.changes_of_secret -= 1
-        await self._keys.flush()  # The operator may read the new secret from its file.
 
     def _other_members(self) -> dict[int, str]:
         members, me = self._engine.member_status.epoch.members, self._peers.me
