@@ -28,13 +28,13 @@ STARTS = {
 }
 
 
-# Each case needs a whole core to keep up with its traffic, so the cases must not overlap.
-@pytest.mark.xdist_group("restarts")
 @pytest.mark.parametrize("server", SERVERS)
 async def test_no_call_fails_in_a_rolling_restart_and_no_idempotent_one_by_a_fault(
     server: str,
 ) -> None:
-    await restarts_and_faults(server, 3, fault_s=1.3, away_s=0.3)
+    # The trials' default rate needs a whole core. On a shared core, calls would queue until they
+    # time out, regardless of the restarts.
+    await restarts_and_faults(server, 3, fault_s=1.3, away_s=0.3, per_s=50)
 
 
 @pytest.mark.parametrize("where", STARTS)

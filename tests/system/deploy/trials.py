@@ -89,11 +89,13 @@ async def _grpc_caller(name: str, balancer: waypost.Balancer) -> AsyncIterator[C
             yield call
 
 
-async def restarts_and_faults(server: str, restarts: int, fault_s: float, away_s: float) -> str:
+async def restarts_and_faults(
+    server: str, restarts: int, fault_s: float, away_s: float, per_s: float = 200
+) -> str:
     names = ("grpc", "grpc.aio") if server == "grpc.aio" else CALLERS
     async with fleet(COMMANDS[server]) as there:
         began = time.monotonic()
-        async with traffic(there, names, 200) as calls:
+        async with traffic(there, names, per_s) as calls:
             for number in range(restarts):
                 port = there.ports[number % 3]
                 await there.stop(port)
