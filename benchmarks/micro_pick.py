@@ -69,13 +69,13 @@ def busy_pool(policy: str, n: int) -> Pool:
     pool.replace(records(n))
     for endpoint in pool.endpoints:
         pool.start(endpoint)
-        pool.finish(endpoint, rng.randint(10_000_000, 100_000_000), True)
+        pool.finish(endpoint, rng.randint(10_000_000, 100_000_000), "success")
         if rng.random() < 0.3:
             pool.start(endpoint)
     if n == SIZES[-1]:
         for endpoint in [each for each in pool.endpoints if each.instance.zone == "a"][:6] * 5:
             pool.start(endpoint)
-            pool.finish(endpoint, 0, False)
+            pool.finish(endpoint, 0, "failed_after_sending")
         pool.weigh({each.id: rng.uniform(0.1, 1) for each in pool.endpoints})
     return pool
 
@@ -114,7 +114,7 @@ def measure(policy: str, n: int) -> Figure:
     def call() -> None:
         endpoint = pool.pick()
         pool.start(endpoint)
-        pool.finish(endpoint, 50_000_000, True)
+        pool.finish(endpoint, 50_000_000, "success")
 
     pick_ns, call_ns, baseline_ns = best(pool.pick, call, Baseline().run)
     one, *others = records(n)

@@ -157,4 +157,8 @@ class Ours:
         return int(endpoint.id)
 
     def end(self, number: int, took_s: float) -> None:
-        self._pool.finish(self._endpoints[number], int(took_s * 1e9), took_s < TIMEOUT_S - 1e-6)
+        self._pool.finish(
+            self._endpoints[number],
+            int(took_s * 1e9),
+            "success" if took_s < TIMEOUT_S - 1e-6 else "failed_after_sending",
+        )

@@ -116,7 +116,7 @@ class World:
 
     def _end(self, pool: Pool, endpoint: Endpoint, began_ns: int, *, ok: bool) -> None:
         elapsed_ns = self.now_ns - began_ns
-        pool.finish(endpoint, elapsed_ns, ok)
+        pool.finish(endpoint, elapsed_ns, "success" if ok else "failed_after_sending")
         self.calls.append(Call(endpoint.id, began_ns, elapsed_ns, ok))
 
 

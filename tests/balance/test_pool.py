@@ -122,7 +122,7 @@ def test_endpoint_statistics_survive_a_pool_update(policy: str) -> None:
     a = pool.endpoints[0]
     pool.start(a)
     pool.start(a)
-    pool.finish(a, 7_000_000, False)
+    pool.finish(a, 7_000_000, "failed_after_sending")
     learnt = a.sampled_at_ns, a.failed_at_ns, a.cost
 
     pool.replace([record("a", weight=3, health="warning"), record("c")])
@@ -157,7 +157,7 @@ def test_a_new_life_under_an_old_id_is_judged_afresh() -> None:
     new = pool.endpoints[0]
     assert new is not old
     assert new.in_flight == 0
-    pool.finish(old, 1, False)
+    pool.finish(old, 1, "failed_after_sending")
     assert (old.in_flight, new.in_flight, new.failed_at_ns) == (0, 0, None)
 
 
@@ -168,7 +168,7 @@ def test_a_newcomer_takes_its_fair_share_of_a_burst(seed: int) -> None:
     pool.replace([record(name) for name in names])
     for endpoint in pool.endpoints:
         pool.start(endpoint)
-        pool.finish(endpoint, 50_000_000, True)
+        pool.finish(endpoint, 50_000_000, "success")
 
     pool.replace([record(name) for name in [*names, "new"]])
     for _ in range(210):
@@ -225,7 +225,11 @@ def test_open_calls_are_counted_exactly(data: st.DataObject) -> None:
             case how if open_calls:
                 endpoint = open_calls.pop(data.draw(st.integers(0, len(open_calls) - 1)))
                 if how == "finish":
-                    pool.finish(endpoint, 1_000, data.draw(st.booleans()))
+                    pool.finish(
+                        endpoint,
+                        1_000,
+                        data.draw(st.sampled_from(("success", "failed_after_sending"))),
+                    )
                 else:
                     pool.abandon(endpoint)
             case _:
@@ -239,10 +243,10 @@ def test_a_call_can_be_finished_only_once() -> None:
     pool = pool_of("random", [record("a")])
     endpoint = pool.pick()
     pool.start(endpoint)
-    pool.finish(endpoint, 5, True)
+    pool.finish(endpoint, 5, "success")
 
     with pytest.raises(AssertionError, match="ended once"):
-        pool.finish(endpoint, 5, True)
+        pool.finish(endpoint, 5, "success")
 
 
 def test_a_call_that_was_never_made_teaches_nothing() -> None:

@@ -30,7 +30,9 @@ class Consumer:
             self.pool.start(endpoint := self.pool.pick())
             self.now_ns += 10 * MS
             self.pool.finish(
-                endpoint, (300 if endpoint.id in slow else 5) * MS, endpoint.id not in failing
+                endpoint,
+                (300 if endpoint.id in slow else 5) * MS,
+                "failed_after_sending" if endpoint.id in failing else "success",
             )
             calls[endpoint.id] += 1
         return calls

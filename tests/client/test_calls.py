@@ -9,7 +9,7 @@ import pytest
 from tests.balance.records import record
 
 from waypost._client.live_views import LiveView
-from waypost._client.service import LiveService, went_well
+from waypost._client.service import LiveService, outcome_of_block
 from waypost._client.thread import ClientLoop
 from waypost.balance import DEFAULT_POLICY, POLICIES
 from waypost.model import Query
@@ -77,7 +77,7 @@ class Consumer:
             self.calls[endpoint.id] += 1
             is_late = took_ms is None or took_ms > self.deadline_ms
             self.now_ns += int((self.deadline_ms if is_late else took_ms or 0) * MS)
-            self.service.end(begun, went_well(self.gives_up if is_late else None))
+            self.service.end(begun, outcome_of_block(self.gives_up if is_late else None))
             self.now_ns += int(pause_ms * MS)
         return self.calls - before
 

@@ -23,7 +23,7 @@ from waypost._client.live_views import ChangeQueue
 from waypost._client.options import ConnectOptions
 from waypost._client.registration import Registration, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._client.service import LiveService, StartedCall, went_well
+from waypost._client.service import LiveService, StartedCall, outcome_of_block
 from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
 from waypost._protocol.agents.descriptions import Description
 from waypost.balance import DEFAULT_POLICY, PolicyName
@@ -206,7 +206,7 @@ class BlockingCall:
         trace: TracebackType | None,
     ) -> None:
         assert self._started is not None
-        self._started.service.end(self._started, went_well(error))
+        self._started.service.end(self._started, outcome_of_block(error))
 
 
 class BlockingWatch(_Living[ChangeQueue]):

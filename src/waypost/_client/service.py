@@ -22,7 +22,7 @@ from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._protocol.queries import select
-from waypost.balance import Endpoint, PolicyName, Pool
+from waypost.balance import Endpoint, Outcome, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 
@@ -216,20 +216,20 @@ class LiveService:
         self.in_flight += 1
         return StartedCall(self, endpoint, self._clock_ns())
 
-    def end(self, started: "StartedCall", ok: bool | None) -> int:
+    def end(self, started: "StartedCall", outcome: Outcome | None) -> int:
         """Record the outcome of a call, and return its duration in nanoseconds.
 
-        ``ok`` is None if the caller abandoned the call.
+        ``outcome`` is None if the caller abandoned the call.
         """
         endpoint, now_ns = started.endpoint, self._clock_ns()
         elapsed_ns = now_ns - started.began_ns
         with self._lock:
             self.in_flight -= 1
-            if ok is None:
+            if outcome is None:
                 self.pool.abandon(endpoint, elapsed_ns)
             else:
-                self.pool.finish(endpoint, elapsed_ns, ok)
-        if not ok and endpoint.is_out and endpoint.record.why == WHY_LAST_RESORT:
+                self.pool.finish(endpoint, elapsed_ns, outcome)
+        if outcome != "success" and endpoint.is_out and endpoint.record.why == WHY_LAST_RESORT:
             with suppress(Unavailable):  # The client may be closed.
                 self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
         return elapsed_ns
@@ -304,11 +304,11 @@ class ServiceCall:
         trace: TracebackType | None,
     ) -> None:
         assert self._started is not None
-        self._service.end(self._started, went_well(error))
+        self._service.end(self._started, outcome_of_block(error))
 
 
-def went_well(error: BaseException | None) -> bool | None:
-    """Return True if a call succeeded, False if it failed, and None if it was interrupted."""
+def outcome_of_block(error: BaseException | None) -> Outcome | None:
+    """Return the outcome of a ``with`` block that made a call, or None if it was interrupted."""
     if error is None:
-        return True
-    return False if isinstance(error, Exception) else None
+        return "success"
+    return "failed_after_sending" if isinstance(error, Exception) else None

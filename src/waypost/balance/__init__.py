@@ -12,6 +12,18 @@ Only the names in ``__all__`` are public. The submodules are internal.
 
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
+from waypost.balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
 from waypost.balance.pool import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 
-__all__ = ["DEFAULT_POLICY", "POLICIES", "Candidate", "Choice", "Endpoint", "PolicyName", "Pool"]
+__all__ = [
+    "DEFAULT_POLICY",
+    "POLICIES",
+    "Candidate",
+    "Choice",
+    "Endpoint",
+    "Outcome",
+    "PolicyName",
+    "Pool",
+    "outcome_of_grpc_code",
+    "outcome_of_status",
+]

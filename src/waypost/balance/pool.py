@@ -14,6 +14,7 @@ from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.latency import Latency
 from waypost.balance.least_response_time import LeastResponseTime
+from waypost.balance.outcome import Outcome
 from waypost.balance.policy import Policy, Rng
 from waypost.balance.random import Random
 from waypost.balance.refusal import why_none
@@ -221,15 +222,15 @@ class Pool:
         """
         endpoint.in_flight += 1
 
-    def finish(self, endpoint: Endpoint, elapsed_ns: int, ok: bool) -> None:
+    def finish(self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome) -> None:
         """Record the outcome of a call.
 
         Args:
             endpoint: The endpoint that was passed to ``start``.
             elapsed_ns: The duration of the call, in nanoseconds.
-            ok: True if the call succeeded, and False if the instance failed.
+            outcome: How the call ended, such as "success". See ``Outcome``.
         """
-        self._end(endpoint, elapsed_ns, ok)
+        self._end(endpoint, elapsed_ns, outcome in ("success", "client_error"))
 
     def abandon(self, endpoint: Endpoint, elapsed_ns: int = 0) -> None:
         """Record that the caller stopped waiting for a call.

@@ -165,7 +165,8 @@ class BalancedCall(ABC, Generic[_R]):
         return started
 
     def end(self, started: StartedCall, ok: bool | None, error: str = "") -> None:
-        elapsed_s = started.service.end(started, ok) / 1e9
+        outcome = None if ok is None else "success" if ok else "failed_after_sending"
+        elapsed_s = started.service.end(started, outcome) / 1e9
         if ok and self.is_idempotent:
             self.route.note_time(elapsed_s)
         if self._report is not None:
