@@ -42,7 +42,7 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
-from waypost.integrations._outbound.balanced_call import FailureKind, SyncCall
+from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import (
     SAFE_METHODS,
     Balancer,
@@ -51,6 +51,7 @@ from waypost.integrations._outbound.balancer import (
     shared_route,
 )
 from waypost.integrations._outbound.httpx_transports import classify_httpx_error
+from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.model import Instance, validate_host, validate_service
 
 if TYPE_CHECKING:

@@ -17,7 +17,8 @@ from yarl import URL
 
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import AsyncCall, FailureKind
+from waypost.integrations._outbound.async_call import AsyncCall
+from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import (
     IDEMPOTENT_METHODS,
     SAFE_METHODS,

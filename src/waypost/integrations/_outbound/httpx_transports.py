@@ -15,12 +15,11 @@ import msgspec
 from waypost._client.host_names import lookup_allowance_s
 from waypost._client.service import StartedCall
 from waypost.balance import Endpoint
+from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import (
     CONNECT_S,
-    AsyncCall,
     BalancedCall,
     FailureKind,
-    SyncCall,
     shorter,
 )
 from waypost.integrations._outbound.balancer import (
@@ -32,6 +31,7 @@ from waypost.integrations._outbound.balancer import (
 )
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.model import Instance
 
 READ_AHEAD_BYTES: Final = 1 << 20

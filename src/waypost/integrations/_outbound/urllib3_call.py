@@ -7,9 +7,10 @@ from typing import Any, Final, TypeVar
 
 from urllib3 import Timeout, exceptions
 
-from waypost.integrations._outbound.balanced_call import CONNECT_S, FailureKind, SyncCall, shorter
+from waypost.integrations._outbound.balanced_call import CONNECT_S, FailureKind, shorter
 from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.sync_call import SyncCall
 
 _SENT_AT_ONCE_BYTES: Final = 16_384
 """The maximum size of a request body that is assumed to fit in the socket's send buffer.

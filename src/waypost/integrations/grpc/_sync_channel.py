@@ -11,8 +11,8 @@ from typing import Any, Self
 import grpc
 
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import SyncCall
 from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.integrations.grpc._sub_channels import (
     LOOK_S,
     GrpcCall,

@@ -12,7 +12,7 @@ from grpc.aio import AioRpcError, Metadata
 
 from waypost.balance import Endpoint
 from waypost.integrations._options import ServeOptions
-from waypost.integrations._outbound.balanced_call import AsyncCall
+from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._sub_channels import (
