@@ -167,9 +167,9 @@ def test_the_binary_trailer_is_an_orca_load_report() -> None:
     from xds.data.orca.v3.orca_load_report_pb2 import OrcaLoadReport
 
     load = waypost.grpc.aio.LoadInterceptor()
-    for ok in (True, True, False):
+    for outcome in ("success", "success", "failed_after_sending"):
         load._meter.begin()
-        load._meter.end(ok)
+        load._meter.end(outcome)
     report = OrcaLoadReport.FromString(dict(load._orca())["endpoint-load-metrics-bin"])
 
     assert report.rps_fractional == pytest.approx(3 * report.eps)

@@ -4,16 +4,20 @@ The middleware also responds to the probe requests that ``own_address`` sends to
 port.
 """
 
+import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
-from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
 from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
 
 log = logging.getLogger("waypost.integrations")
 
 Step = Callable[[], Awaitable[None]]
+
+_ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
 
 class _MeasuredApp:
@@ -40,22 +44,53 @@ class MeasuredWsgi(_MeasuredApp):
         if environ.get("PATH_INFO") == PROBE_PATH:
             start_response("200 OK", [(PROBE_HEADER, "1"), ("content-length", "0")])
             return [b""]
-        has_failed = False
+        request = MeasuredRequest(self._meter)
 
         def start(status: str, *more: Any, **named: Any) -> Any:
-            nonlocal has_failed
-            has_failed = status.startswith("5")
-            return start_response(status, *more, **named)
+            write = start_response(status, *more, **named)
+            request.outcome = outcome_of_status(int(status[:3]))
+            return write
 
-        self._meter.begin()
         try:
             body: Iterable[bytes] = self._app(environ, start)
         except BaseException:
-            has_failed = True
+            request.end(has_failed=True)
+            raise
+        if type(body) in (list, tuple) or _is_file(body, environ):
+            # Servers recognize these bodies, to set Content-Length or to use sendfile.
+            request.end()
+            return body
+        return _MeasuredBody(body, request)
+
+
+def _is_file(body: object, environ: dict[str, Any]) -> bool:
+    """Return True if a WSGI body may be the result of ``wsgi.file_wrapper``."""
+    wrapper = environ.get("wsgi.file_wrapper")
+    # uWSGI's wrapper is a function that returns the file itself.
+    return isinstance(body, wrapper) if isinstance(wrapper, type) else hasattr(body, "read")
+
+
+class _MeasuredBody:
+    """A WSGI response body that ends its request when it is exhausted, breaks or is closed."""
+
+    def __init__(self, body: Iterable[bytes], request: MeasuredRequest) -> None:
+        self._body, self._request = body, request
+
+    def __iter__(self) -> Iterator[bytes]:
+        try:
+            for chunk in self._body:
+                self._request.note_chunk()
+                yield chunk
+        except Exception:
+            self._request.end(has_failed=True)
             raise
         finally:
-            self._meter.end(not has_failed)
-        return body
+            self._request.end()
+
+    def close(self) -> None:
+        self._request.end()
+        if close := getattr(self._body, "close", None):
+            close()
 
 
 class MeasuredAsgi(_MeasuredApp):
@@ -90,22 +125,34 @@ class MeasuredAsgi(_MeasuredApp):
                 "This server is not registered, because ASGI lifespan startup has not completed. "
                 "Enable lifespan events in the server."
             )
-        is_open = True
+        request = MeasuredRequest(self._meter)
+
+        async def receive_measured() -> Any:
+            message = await receive()
+            if message["type"] == "http.disconnect":
+                request.end()
+            return message
 
         async def send_measured(message: Any) -> None:
-            nonlocal is_open
-            if is_open and "status" in message:
-                is_open = False
-                self._meter.end(message["status"] < 500)
-            await send(message)
+            if message["type"] == "http.response.start":
+                request.outcome = outcome_of_status(message["status"])
+            elif message.get("more_body"):
+                request.note_chunk()
+            elif message["type"] in _ASGI_BODY_TYPES:
+                request.end()
+            try:
+                await send(message)
+            except OSError:  # The client has disconnected.
+                request.end()
+                raise
 
-        self._meter.begin()
         try:
-            await self._app(scope, receive, send_measured)
+            await self._app(scope, receive_measured, send_measured)
+        except asyncio.CancelledError:  # Some servers cancel the task when the client disconnects.
+            request.end()
+            raise
         finally:
-            if is_open:
-                is_open = False
-                self._meter.end(False)
+            request.end(has_failed=True)  # This has no effect if the body was complete.
 
     async def _lifespan(self, scope: Any, receive: Any, send: Any) -> None:
         """Forward lifespan events to the application.

@@ -10,10 +10,10 @@ from typing import Any, Final, Unpack
 
 import grpc
 
+from waypost.balance.outcome import Outcome, outcome_of_grpc_code
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._options import ServeOptions
-from waypost.integrations.grpc._sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
 """The name of the gRPC trailer that carries an ORCA load report in text format.
@@ -106,13 +106,17 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
 
         async def measured(request: Any, context: Any) -> Any:
             self._meter.begin()
-            has_returned = False
+            outcome: Outcome = "failed_after_sending"
             try:
                 response = await handler.unary_unary(request, context)
-                has_returned = True
+                outcome = "success"
+            except asyncio.CancelledError:  # The client has cancelled the call or disconnected.
+                outcome = "client_error"
+                raise
             finally:
                 code = context.code()
-                self._meter.end(has_returned if code is None else code not in FAILURE_KINDS)
+                is_set = isinstance(code, grpc.StatusCode)
+                self._meter.end(outcome_of_grpc_code(code.name) if is_set else outcome)
             context.set_trailing_metadata((*context.trailing_metadata(), *self._orca()))
             return response
 
