@@ -48,8 +48,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
     router = router_of(balancer)
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-        host = request.url.raw_authority  # A host with a port never matches a service.
-        route = router.routes.get(host) or await router.find_async(host)
+        url = request.url
+        host = url.raw_host or ""
+        route = await router.find_async(host, url.port, url.scheme)
         if route is None:
             return await handler(request)
         try:

@@ -20,6 +20,7 @@ from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 from waypost.model import Instance
 
@@ -86,7 +87,7 @@ class Adapter(HTTPAdapter):
         """Send a request to an instance of a service, or directly to any other host.
 
         Args:
-            request: The request. Its host may be a service name if the URL has no port.
+            request: The request. Its host may be a service name.
             stream: Whether to leave the response body unread.
             timeout: The timeout for each attempt, in seconds or as a (connect, read) pair.
             verify: Whether to verify the server's certificate, or the path of a CA bundle.
@@ -101,15 +102,15 @@ class Adapter(HTTPAdapter):
                 ``ConnectionError`` if the service has no available instance.
         """
         url = urlsplit(request.url or "")
-        host = url.netloc.rpartition("@")[2].lower()  # A host with a port never matches a service.
-        route = self._router.find(host)
+        host, port = url.hostname or "", url.port
+        route = self._router.find(host, port, url.scheme)
         if route is None:
             return super().send(request, stream, timeout, verify, cert, proxies)
         for pool in self._pools.take_unused():
             pool.close()
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         has_own_host = "Host" in request.headers
-        request.headers.setdefault("Host", host)
+        request.headers.setdefault("Host", host_header(host, port, url.scheme))
         try:
             response = _RequestsCall(
                 self._router, self._pools, route, request, url.path, options

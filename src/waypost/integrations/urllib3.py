@@ -20,6 +20,7 @@ from waypost.integrations._options import check_options
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 
 __all__ = ["PoolManager", "PoolManagerOptions"]
@@ -108,21 +109,21 @@ class PoolManager(urllib3.PoolManager):
 
         Args:
             host: The host name or service name.
-            port: The port. A host with a port is never treated as a service.
+            port: The port in the URL. Calls to a service use the ports of its instances.
             scheme: The URL scheme, "http" or "https".
             pool_kwargs: Overrides for the pool's options. They are ignored for services.
 
         Returns:
             A load-balancing pool for a service, and a regular pool for any other host.
         """
-        route = self._router.find(host) if host and port is None else None
+        route = self._router.find(host, port, scheme or "http") if host else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
         # Drop the pools of removed instances. urllib3 closes their connections on garbage
         # collection.
         self._instance_pools.take_unused()
         return _ServicePool(
-            self, self._router, self._instance_pools, self._options, route, scheme, host
+            self, self._router, self._instance_pools, self._options, route, scheme, host, port
         )
 
     def clear(self) -> None:
@@ -146,10 +147,11 @@ class _ServicePool(HTTPConnectionPool):
         route: Route,
         scheme: str | None,
         host: str,
+        port: int | None,
     ) -> None:
         self.router, self.instance_pools, self.options = router, instance_pools, options
         self.manager, self.route, self.headers = manager, route, manager.headers
-        self.scheme, self.host, self.port, self.pool = scheme or "http", host, None, None
+        self.scheme, self.host, self.port, self.pool = scheme or "http", host, port, None
 
     def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
         defaults = self.manager.connection_pool_kw
@@ -159,7 +161,7 @@ class _ServicePool(HTTPConnectionPool):
             options["headers"] = headers = (
                 urllib3.HTTPHeaderDict(headers) if headers else dict[str, str]()
             )
-            headers["Host"] = self.host
+            headers["Host"] = host_header(self.host, self.port, self.scheme)
         call = _PoolCall(
             self, method, url, options.pop("timeout", defaults.get("timeout")), options
         )

@@ -1,13 +1,11 @@
-"""Load-balancing settings, and the rules that decide which host names refer to services."""
+"""Load-balancing settings, and the registry clients and routes that a process shares."""
 
-import asyncio
 import os
 import re
 import threading
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import translate
-from time import monotonic
 from typing import Any, Final
 
 from waypost._client.blocking import BlockingRegistry, current_core
@@ -15,28 +13,15 @@ from waypost._client.connect import ADDRESS_VARIABLE, connect
 from waypost._client.core import ClientCore
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
-from waypost._client.thread import client_loop_of
 from waypost.balance import DEFAULT_POLICY, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid
-from waypost.integrations._outbound.route import Route, is_machine
+from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.service_names import ServiceNames
 
-SUFFIX: Final = ".waypost"
 SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
 IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
 """The idempotent HTTP methods, as defined in RFC 9110, section 9.2.2."""
-_SINGLE_LABEL: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}")
-_MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
-"""Matches hosts that may end in a site name, such as ``orders.b`` or ``orders.team-a.west``.
-
-Suffixes of two or three letters are excluded, because they may be top-level domains. Otherwise,
-with a site named ``eu``, a service named ``europa`` could hijack the calls to ``europa.eu``.
-"""
-_SITE_NAMES_WAIT_S: Final = 2.0
-"""How long the first call waits for the registry to send the names of its linked sites.
-
-The wait is short because the call may be for an external host that does not need the registry.
-"""
 
 
 class Balancer:
@@ -82,7 +67,7 @@ class Balancer:
             idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
                 /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
             services: If set, only these hosts and hosts that end in ".waypost" are treated as
-                services. By default, any host without a dot or a port may also be a service.
+                services, with any port. By default, any host without a dot may also be a service.
             near: The zone to prefer. Defaults to ``$WAYPOST_ZONE``.
             panic: If True, also call critical instances when more than half of the instances are
                 critical.
@@ -145,7 +130,7 @@ def router_of(balancer: Balancer | None) -> "CallRouter":
     return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
 
 
-class CallRouter:
+class CallRouter(ServiceNames):
     """Maps host names to routes, and holds the validated settings of one ``Balancer``."""
 
     def __init__(
@@ -161,18 +146,16 @@ class CallRouter:
         view: dict[str, Any],
     ) -> None:
         """Store the settings. ``view`` holds the keyword arguments for ``ClientCore.service``."""
+        super().__init__(services)
         self.max_attempts, self.hedge_s = max_attempts, hedge_s
         self.attempt_timeout_s, self.deadline_s = attempt_timeout_s, deadline_s
         self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
         self._registry = registry
-        self._services = services and {name.lower() for name in services}
         self._view = view
-        self.routes: dict[str, Route] = {}
-        """The routes by host name, for services that have had at least one instance."""
         _shared.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**self.__dict__, "routes": {}}
+        return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
@@ -186,31 +169,6 @@ class CallRouter:
             or "idempotency-key" in map(str.lower, headers)
         )
 
-    def find(self, host: str) -> Route | None:
-        """Return the route for a URL host without a port, or None if the host is not a service.
-
-        The first call for a host blocks until the registry has responded.
-        """
-        if route := self.routes.get(host):
-            return route
-        if not (route := self._candidate(host)):
-            return self._find_at_site(host) if self._may_name_site(host) else None
-        if _must_look(route):
-            route.look(self._for_resolver(host))
-        return self._decide(host, route)
-
-    async def find_async(self, host: str) -> Route | None:
-        """Return the route for a host like ``find``, but without blocking the event loop."""
-        if route := self.routes.get(host):
-            return route
-        if not (route := self._candidate(host)):
-            if self._may_name_site(host):
-                return await asyncio.to_thread(self._find_at_site, host)
-            return None
-        if _must_look(route):
-            await asyncio.to_thread(route.look, self._for_resolver(host))
-        return self._decide(host, route)
-
     def route_to(self, name: str) -> Route:
         """Return the route to a service, without waiting for its instances to load."""
         client = self._client()
@@ -222,54 +180,6 @@ class CallRouter:
         if registry is None or isinstance(registry, str):
             registry = _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, ""))
         return current_core(registry)
-
-    def _may_name_site(self, host: str) -> bool:
-        found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
-        if found is None:
-            return False
-        names = self._client().site_names
-        return names is None or found[1] in names
-
-    def _find_at_site(self, host: str) -> Route | None:
-        """Return the route for a host such as ``orders.west``, whose last label is a site name.
-
-        Return None if the site is unknown, or if DNS resolves the host to a real machine. This
-        method blocks.
-        """
-        client = self._client()
-        if client.site_names is None:
-            client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
-        if not self._may_name_site(host) or is_machine(host):
-            return None
-        route = self.route_to(host)
-        if _must_look(route):
-            route.look("")
-        return self._decide(host, route)
-
-    def _candidate(self, host: str) -> Route | None:
-        is_name = (
-            _SINGLE_LABEL.fullmatch(host) if self._services is None else host in self._services
-        )
-        return (
-            self.route_to(host.removesuffix(SUFFIX)) if is_name or host.endswith(SUFFIX) else None
-        )
-
-    def _for_resolver(self, host: str) -> str:
-        """Return the host name to look up in DNS, or "" if the host can only be a service name."""
-        return host if self._services is None and not host.endswith(SUFFIX) else ""
-
-    def _decide(self, host: str, route: Route) -> Route | None:
-        if route.service.records or route.has_had_instances:
-            route.has_had_instances = True
-            self.routes[host] = route
-            if route.service.is_released:  # The client thread has just released the service.
-                self.routes.pop(host, None)
-            return route
-        return None if route.is_host and self._for_resolver(host) else route
-
-
-def _must_look(route: Route) -> bool:
-    return not route.service.records and monotonic() >= route.looks_again_s
 
 
 class _SharedClients:

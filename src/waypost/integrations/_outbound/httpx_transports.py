@@ -303,7 +303,7 @@ class SyncHttpxTransport(_AnyTransport):
         """Send a request to an instance of a service, or directly to any other host.
 
         Args:
-            request: The request. Its host may be a service name if the URL has no port.
+            request: The request. Its host may be a service name.
 
         Returns:
             The response of the last attempt.
@@ -313,7 +313,7 @@ class SyncHttpxTransport(_AnyTransport):
                 if the service has no available instance.
         """
         url = request.url
-        route = None if url.port else self._router.find(url.host)
+        route = self._router.find(url.host, url.port, url.scheme)
         if route is None:
             return self._for_other_host(url).handle_request(request)
         for pool in self._pools.take_unused():
@@ -333,7 +333,7 @@ class AsyncHttpxTransport(_AnyTransport):
         """Send a request to an instance of a service, or directly to any other host.
 
         Args:
-            request: The request. Its host may be a service name if the URL has no port.
+            request: The request. Its host may be a service name.
 
         Returns:
             The response of the winning attempt, or of the last attempt if all failed.
@@ -343,7 +343,7 @@ class AsyncHttpxTransport(_AnyTransport):
                 if the service has no available instance.
         """
         url = request.url
-        route = None if url.port else await self._router.find_async(url.host)
+        route = await self._router.find_async(url.host, url.port, url.scheme)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)
         for pool in self._pools.take_unused():

@@ -32,7 +32,7 @@ HEDGE_S_MIN: Final = 1.0
 
 The minimum prevents brief pauses in a fast service from triggering duplicate requests.
 """
-_LOOKUP_LASTS_S: Final = 5.0
+LOOKUP_LASTS_S: Final = 5.0
 """How long to cache a failed service lookup.
 
 Without caching, every call to an unknown name would block on a new lookup.
@@ -85,7 +85,7 @@ class Route:
             self.error = error
         if host and not self.service.records:
             self.is_host = is_machine(host)
-        self.looks_again_s = float("inf") if self.is_host else monotonic() + _LOOKUP_LASTS_S
+        self.looks_again_s = float("inf") if self.is_host else monotonic() + LOOKUP_LASTS_S
 
     def age(self, now_s: float) -> None:
         self.service.idle_s = 0.0

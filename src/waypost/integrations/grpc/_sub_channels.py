@@ -14,9 +14,10 @@ from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import BalancedCall, FailureKind
-from waypost.integrations._outbound.balancer import SUFFIX, Balancer, router_of
+from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.service_names import SUFFIX
 from waypost.model import Instance, validate_service
 
 LOOK_S: Final = 0.05

@@ -1,0 +1,156 @@
+"""The rules that decide which URLs name a service. Every adapter uses them.
+
+- The case of a host and a trailing dot make no difference.
+- A scheme's default port is the same as no port (RFC 9110, section 4.2.3).
+- A host that ends in ".waypost", or is listed in ``services``, is a service with any port.
+- A short name with another port, such as ``db:8080``, usually is a real host. It is a service only
+  if DNS does not know the name and an instance has that port. SDKs such as Elasticsearch's require
+  such URLs, and nginx writes them in its redirects.
+"""
+
+import asyncio
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Final
+
+from waypost._client.core import ClientCore
+from waypost._client.thread import client_loop_of
+from waypost.integrations._outbound.route import LOOKUP_LASTS_S, Route, is_machine
+
+SUFFIX: Final = ".waypost"
+DEFAULT_PORTS: Final = {"http": 80, "https": 443, "ws": 80, "wss": 443}
+_SINGLE_LABEL: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}")
+_MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
+"""Matches hosts that may end in a site name, such as ``orders.b`` or ``orders.team-a.west``.
+
+Suffixes of two or three letters are excluded, because they may be top-level domains. Otherwise,
+with a site named ``eu``, a service named ``europa`` could hijack the calls to ``europa.eu``.
+"""
+_SITE_NAMES_WAIT_S: Final = 2.0
+"""How long the first call waits for the registry to send the names of its linked sites.
+
+The wait is short because the call may be for an external host that does not need the registry.
+"""
+_ORDINARY_MAX: Final = 1_024
+"""The number of cached ordinary hosts at which the cache is cleared, to bound memory use."""
+
+
+def host_header(host: str, port: int | None, scheme: str) -> str:
+    """Return the ``Host`` header that a client library would send for a URL."""
+    return host if port is None or port == DEFAULT_PORTS.get(scheme) else f"{host}:{port}"
+
+
+class ServiceNames(ABC):
+    """Maps the hosts of URLs to routes."""
+
+    def __init__(self, services: Collection[str] | None) -> None:
+        self._services = None if services is None else {name.lower() for name in services}
+        self.routes: dict[str, Route] = {}
+        """The routes by "host" or "host:port", for services that have had at least one instance."""
+        self._ordinary_until_s: dict[str, float] = {}
+        """For each "host:port" that is not a service, the time at which to check again."""
+
+    @abstractmethod
+    def route_to(self, name: str) -> Route: ...
+
+    @abstractmethod
+    def _client(self) -> ClientCore: ...
+
+    def find(self, host: str, port: int | None = None, scheme: str = "http") -> Route | None:
+        """Return the route for the parts of a URL, or None if the URL does not name a service.
+
+        The first call for a host blocks until the registry has responded.
+        """
+        found = self._find_cached(host, port, scheme)
+        return found() if callable(found) else found
+
+    async def find_async(
+        self, host: str, port: int | None = None, scheme: str = "http"
+    ) -> Route | None:
+        """Return the route for a URL like ``find``, but without blocking the event loop."""
+        found = self._find_cached(host, port, scheme)
+        return await asyncio.to_thread(found) if callable(found) else found
+
+    def _find_cached(
+        self, host: str, port: int | None, scheme: str
+    ) -> Route | Callable[[], Route | None] | None:
+        """Return the result of ``find`` if it is known, or else a blocking function to get it."""
+        host = host.lower().removesuffix(".")
+        if port is not None and port != DEFAULT_PORTS.get(scheme) and not self._is_explicit(host):
+            if self._services is not None or not _SINGLE_LABEL.fullmatch(host):
+                return None
+            if monotonic() < self._ordinary_until_s.get(key := f"{host}:{port}", 0):
+                return None
+            return self.routes.get(key) or partial(self._find_by_port, host, port)
+        if route := self.routes.get(host):
+            return route
+        if self._is_explicit(host) or (self._services is None and _SINGLE_LABEL.fullmatch(host)):
+            route = self.route_to(host.removesuffix(SUFFIX))
+            return (
+                partial(self._look, host, route) if _must_look(route) else self._decide(host, route)
+            )
+        return partial(self._find_at_site, host) if self._may_name_site(host) else None
+
+    def _is_explicit(self, host: str) -> bool:
+        """Return True if the host can only be a service name."""
+        return host.endswith(SUFFIX) or host in (self._services or ())
+
+    def _look(self, host: str, route: Route) -> Route | None:
+        route.look("" if self._is_explicit(host) else host)
+        return self._decide(host, route)
+
+    def _find_by_port(self, host: str, port: int) -> Route | None:
+        """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
+        key = f"{host}:{port}"
+        # Query DNS first, so that calls to real hosts never depend on the registry.
+        is_host = is_machine(host)
+        if not is_host:
+            route = self.route_to(host)
+            if _must_look(route) and route.error is None:
+                route.look(host)
+            if any(record.instance.port == port for record in route.service.records):
+                return self._decide(key, route)
+        if len(self._ordinary_until_s) >= _ORDINARY_MAX:
+            self._ordinary_until_s.clear()
+        self._ordinary_until_s[key] = inf if is_host else monotonic() + LOOKUP_LASTS_S
+        return None
+
+    def _may_name_site(self, host: str) -> bool:
+        found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
+        if found is None:
+            return False
+        names = self._client().site_names
+        return names is None or found[1] in names
+
+    def _find_at_site(self, host: str) -> Route | None:
+        """Return the route for a host such as ``orders.west``, whose last label is a site name.
+
+        Return None if the site is unknown, or if DNS resolves the host to a real machine. This
+        method blocks.
+        """
+        client = self._client()
+        if client.site_names is None:
+            client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
+        if not self._may_name_site(host) or is_machine(host):
+            return None
+        route = self.route_to(host)
+        if _must_look(route):
+            route.look("")
+        return self._decide(host, route)
+
+    def _decide(self, host: str, route: Route) -> Route | None:
+        if route.service.records or route.has_had_instances:
+            route.has_had_instances = True
+            self.routes[host] = route
+            if route.service.is_released:  # The client thread has just released the service.
+                self.routes.pop(host, None)
+            return route
+        return None if route.is_host and not self._is_explicit(host) else route
+
+
+def _must_look(route: Route) -> bool:
+    return not route.service.records and monotonic() >= route.looks_again_s
