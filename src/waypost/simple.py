@@ -39,10 +39,9 @@ from waypost._client.service import LiveService
 from waypost._client.thread import client_loop_of
 from waypost._protocol.host_port import url_host
 from waypost._protocol.missing_sites import MissingSites
-from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
+from waypost.balance import DEFAULT_POLICY, Endpoint, Outcome, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService, WaypostError
-from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import (
     SAFE_METHODS,
     Balancer,
@@ -510,13 +509,16 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
         return client.request(self._method, url, **self._options)
 
-    def classify(self, error: Exception) -> FailureKind:
-        failure = classify_httpx_error(self._library, error)
+    def classify(self, error: Exception) -> Outcome:
+        outcome = classify_httpx_error(self._library, error)
         # With redirects, the connection error may have occurred after the provider processed the
         # request and redirected it. Treat the request as already sent.
-        if failure == "connect" and self._options.get("follow_redirects"):
-            return "reset"
-        return failure
+        if outcome == "failed_before_sending" and self._options.get("follow_redirects"):
+            return "failed_after_sending"
+        return outcome
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error, self._library.TimeoutException)
 
     def no_instance(self, why: str) -> Exception:
         return NoInstance(why)

@@ -216,13 +216,17 @@ class LiveService:
         self.in_flight += 1
         return StartedCall(self, endpoint, self._clock_ns())
 
-    def end(self, started: "StartedCall", outcome: Outcome | None) -> int:
+    def end(
+        self, started: "StartedCall", outcome: Outcome | None, *, elapsed_ns: int | None = None
+    ) -> int:
         """Record the outcome of a call, and return its duration in nanoseconds.
 
-        ``outcome`` is None if the caller abandoned the call.
+        ``outcome`` is None if the caller abandoned the call. ``elapsed_ns`` defaults to the time
+        since the call began.
         """
-        endpoint, now_ns = started.endpoint, self._clock_ns()
-        elapsed_ns = now_ns - started.began_ns
+        endpoint = started.endpoint
+        if elapsed_ns is None:
+            elapsed_ns = self._clock_ns() - started.began_ns
         with self._lock:
             self.in_flight -= 1
             if outcome is None:

@@ -8,7 +8,8 @@ Example::
 
 import asyncio
 import copy
-from functools import lru_cache
+import sys
+from functools import lru_cache, partial
 from math import inf
 
 import aiohttp
@@ -16,9 +17,8 @@ from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, Clie
 from yarl import URL
 
 from waypost._protocol.addresses import Address
-from waypost.balance import Endpoint
+from waypost.balance import Endpoint, Outcome
 from waypost.integrations._outbound.async_call import AsyncCall
-from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import (
     IDEMPOTENT_METHODS,
     SAFE_METHODS,
@@ -26,6 +26,7 @@ from waypost.integrations._outbound.balancer import (
     CallRouter,
     router_of,
 )
+from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 
 __all__ = ["balanced"]
@@ -125,17 +126,42 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     async def discard(self, response: ClientResponse) -> None:
         response.close()
 
-    def classify(self, error: Exception) -> FailureKind:
+    def classify(self, error: Exception) -> Outcome:
         if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
-            return "connect"
-        if isinstance(error, TimeoutError):
-            if not isinstance(error, aiohttp.ServerTimeoutError):
-                self.ends_s = 0  # The session's total timeout has expired, so don't retry.
-            return "timeout"
-        return "reset" if isinstance(error, aiohttp.ClientError | OSError) else "client_error"
+            return "failed_before_sending"
+        if isinstance(error, TimeoutError) and not isinstance(error, aiohttp.ServerTimeoutError):
+            self.ends_s = 0  # The session's total timeout has expired, so don't retry.
+        is_failure = isinstance(error, aiohttp.ClientError | OSError)
+        return "failed_after_sending" if is_failure else "client_error"
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error, TimeoutError)
+
+    def has_open_body(self, response: ClientResponse) -> bool:
+        return response.connection is not None
+
+    def follow(self, response: ClientResponse, body: OpenBody) -> None:
+        assert response.connection is not None
+        # After status 101, the connection carries another protocol, whose lifetime is no latency.
+        end = body.close if response.status == 101 else partial(_end, response.content, body)
+        response.connection.add_callback(end)
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
+
+
+def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
+    """End an attempt whose response has released its connection."""
+    error = content.exception()
+    if content.is_eof():
+        body.arrive()
+    # aiohttp sets a plain ClientConnectionError when the caller closes the response.
+    elif error is not None and type(error) is not aiohttp.ClientConnectionError:
+        body.fail(error)
+    elif isinstance(sys.exception(), asyncio.CancelledError | TimeoutError):
+        body.fail(asyncio.CancelledError())
+    else:
+        body.close()
 
 
 @lru_cache(1_024)

@@ -31,8 +31,7 @@ from waypost._protocol.agents.mcp_messages import (
     message_in,
 )
 from waypost._protocol.host_port import join_host_port
-from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import FailureKind
+from waypost.balance import Endpoint, Outcome
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.httpx_transports import (
     AsyncHttpxCall,
@@ -226,8 +225,10 @@ class _McpCall(AsyncHttpxCall):
     def first(self) -> Endpoint:
         return self._replica or super().first()
 
-    def another(self, failure: FailureKind, otherwise: Endpoint | None = None) -> Endpoint | None:
-        return None if self._replica else super().another(failure, otherwise)
+    def another(
+        self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
+    ) -> Endpoint | None:
+        return None if self._replica else super().another(outcome, otherwise, is_timeout=is_timeout)
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         pool, sent = super().addressed(endpoint, limit_s)

@@ -16,7 +16,6 @@ from requests.adapters import HTTPAdapter
 from urllib3 import Retry
 
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
@@ -176,9 +175,14 @@ class _RequestsCall(Urllib3Call[requests.Response]):
     def discard(self, response: requests.Response) -> None:
         response.close()
 
-    def classify(self, error: Exception) -> FailureKind:
-        is_wrapped = isinstance(error, requests.RequestException) and error.args
-        return super().classify(error.args[0]) if is_wrapped else "client_error"
+    def raw(self, response: requests.Response) -> Any:
+        return response.raw
+
+    def cause(self, error: Exception) -> Exception:
+        wrapped = (
+            error.args[0] if isinstance(error, requests.RequestException) and error.args else None
+        )
+        return super().cause(wrapped) if isinstance(wrapped, Exception) else error
 
     def no_instance(self, why: str) -> Exception:
         return requests.ConnectionError(why, request=self._request)

@@ -168,8 +168,10 @@ class _ServicePool(HTTPConnectionPool):
         try:
             response = call.run()
         except exceptions.HTTPError as error:
-            failure = call.classify(error)
-            was_retried = failure == "connect" or (failure != "client_error" and call.is_idempotent)
+            outcome = call.classify(error)
+            was_retried = outcome == "failed_before_sending" or (
+                outcome != "client_error" and call.is_idempotent
+            )
             if retries.total is False or not was_retried:
                 raise
             raise exceptions.MaxRetryError(self, url, error) from error

@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Any, TypeVar, cast
 
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import FAILING_STATUSES, BalancedCall
+from waypost.integrations._outbound.balanced_call import FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 
 _R = TypeVar("_R")
@@ -72,7 +72,7 @@ class AsyncCall(BalancedCall[_R]):
             endpoint, limit_s = following, self.limit_s()
 
     def _begin_hedge(self) -> None:
-        if (endpoint := self.another("timeout")) is not None:
+        if (endpoint := self.another("failed_after_sending", is_timeout=True)) is not None:
             self._hedge = asyncio.create_task(
                 self._run_attempts(endpoint, self.limit_s()), context=self._context
             )
@@ -89,8 +89,12 @@ class AsyncCall(BalancedCall[_R]):
 
     def _is_good(self, outcome: _R | BaseException) -> bool:
         if isinstance(outcome, BaseException):
-            return isinstance(outcome, Exception) and self.classify(outcome) == "response"
-        return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
+            return (
+                isinstance(outcome, Exception)
+                and self.is_response(outcome)
+                and self.classify(outcome) == "client_error"
+            )
+        return self.outcome_of(outcome) in FINAL_OUTCOMES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
         """Choose between the original and the hedged response, and discard the unused one."""

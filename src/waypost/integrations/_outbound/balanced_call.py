@@ -3,7 +3,7 @@
 Invariants:
 
 - A call that is not idempotent is retried only if nothing was sent.
-- Every attempt that is started is also ended.
+- Every attempt that is started is also ended. It lasts until its response body ends.
 - The call returns the response of its last attempt, or raises the client library's error.
 - If a slow attempt is aborted in favor of a hedged request, and no other instance responds, the
   slow instance is tried again.
@@ -17,10 +17,11 @@ from abc import ABC, abstractmethod
 from logging import DEBUG
 from math import inf
 from time import monotonic, monotonic_ns
-from typing import Final, Generic, Literal, TypeVar
+from typing import Final, Generic, TypeVar
 
 from waypost._client.service import StartedCall
-from waypost.balance import Endpoint
+from waypost.balance import Endpoint, Outcome
+from waypost.balance.outcome import outcome_of_status
 from waypost.balance.pool import KNOWN_S
 from waypost.errors import NoInstance
 from waypost.integrations._outbound.balancer import CallRouter
@@ -32,9 +33,11 @@ from waypost.integrations._outbound.call_report import (
     observers,
     publish,
 )
+from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 
-FAILING_STATUSES: Final = frozenset((500, 502, 503, 504))
+FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
+"""The outcomes that another instance would not improve on, so they are never retried."""
 CONNECT_S: Final = 2.0
 """The connect timeout to use when other instances are available for a retry.
 
@@ -57,17 +60,6 @@ _SHORTEST_S: Final = 0.001
 
 The timeout must be positive, because client libraries either reject 0 or treat it as non-blocking
 mode.
-"""
-
-FailureKind = Literal["connect", "reset", "timeout", "server_error", "response", "client_error"]
-"""The cause of an exception, which decides whether the call is retried.
-
-- ``connect``: No connection was established, so nothing was sent.
-- ``reset``: The connection broke.
-- ``timeout``: The instance did not respond in time.
-- ``server_error``: The instance reported its own failure.
-- ``response``: The exception carries a regular response, such as gRPC's ``NOT_FOUND``.
-- ``client_error``: The calling code caused it, and the instance was not involved.
 """
 _R = TypeVar("_R")
 
@@ -109,6 +101,8 @@ class BalancedCall(ABC, Generic[_R]):
                 router.deadline_s or inf, inf if timeout_s is None else timeout_s
             )
             self._first_limit_s = self.limit_s()
+        if route.ended:
+            route.record_ended()
         if now_s > route.ages_s:
             route.age(now_s)
         route.calls += 1
@@ -118,7 +112,24 @@ class BalancedCall(ABC, Generic[_R]):
             self._attempt_reports: dict[StartedCall, AttemptReport] = {}
 
     @abstractmethod
-    def classify(self, error: Exception) -> FailureKind: ...
+    def classify(self, error: Exception) -> Outcome:
+        """Return the outcome of an attempt that raised an exception."""
+
+    @abstractmethod
+    def is_timeout(self, error: Exception) -> bool:
+        """Return True if the request was sent, and the instance did not respond in time."""
+
+    def is_response(self, error: Exception) -> bool:  # noqa: ARG002
+        """Return True if the exception carries the instance's response, as gRPC's errors do."""
+        return False
+
+    def has_open_body(self, response: _R) -> bool:  # noqa: ARG002
+        """Return True if a part of the response body has yet to be received."""
+        return False
+
+    def follow(self, response: _R, body: OpenBody) -> None:
+        """Make a response with an open body report its reads and its end to ``body``."""
+        raise NotImplementedError
 
     @abstractmethod
     def no_instance(self, why: str) -> Exception:
@@ -161,10 +172,10 @@ class BalancedCall(ABC, Generic[_R]):
         self._attempt_reports[started] = report
         return started
 
-    def end(self, started: StartedCall, ok: bool | None, error: str = "") -> None:
-        outcome = None if ok is None else "success" if ok else "failed_after_sending"
+    def end(self, started: StartedCall, outcome: Outcome | None, error: str = "") -> None:
+        """Record the outcome of an attempt, which is None if the caller stopped waiting."""
         elapsed_s = started.service.end(started, outcome) / 1e9
-        if ok and self.is_idempotent:
+        if outcome == "success" and self.is_idempotent:
             self.route.note_time(elapsed_s)
         if self._report is not None:
             report = self._attempt_reports[started]
@@ -176,23 +187,45 @@ class BalancedCall(ABC, Generic[_R]):
         if self._report is not None:
             self._attempt_reports[started].error = error
 
+    def outcome_of(self, response: _R) -> Outcome:
+        """Return the outcome that the status of a response indicates."""
+        return outcome_of_status(getattr(response, self.status_field, 200))
+
     def after_response(self, started: StartedCall, response: _R) -> Endpoint | None:
         """Record the response of an attempt, and decide whether to retry.
 
         Return the instance for the next attempt, or None if the response is final.
         """
-        status = self.status_field and getattr(response, self.status_field)
-        if status not in FAILING_STATUSES:
-            endpoint, now_s = started.endpoint, monotonic()
-            is_news = now_s > endpoint.known_until_s or now_s - self._began_s > KNOWN_S
-            if is_news or self._report is not None:
-                self.end(started, True)
-            else:  # This is an inlined ``LiveService.release``.
-                endpoint.in_flight -= 1
-                started.service.in_flight -= 1
-            return None
-        self.end(started, False, str(status))
-        return self.another("server_error")
+        status = getattr(response, self.status_field, 200)
+        outcome = "success" if status < 400 else outcome_of_status(status)
+        endpoint = started.endpoint
+        if outcome not in FINAL_OUTCOMES:
+            self.end(started, outcome, str(status))
+            following = self.another(outcome)
+            if following is None and self.has_open_body(response):
+                # Keep the attempt in flight, or the instance's connections could be closed.
+                self.follow(response, OpenBody(self.route, started.service.begin(endpoint), None))
+            return following
+        now_s = monotonic()
+        if self.has_open_body(response):
+            elapsed_s, report = now_s - started.began_ns / 1e9, None
+            if self.is_idempotent:
+                self.route.note_time(elapsed_s)  # A hedge only competes for the headers.
+            if self._report is not None:
+                report = self._attempt_reports[started]
+                report.error, report.seconds = "", elapsed_s
+            self.follow(response, OpenBody(self.route, started, outcome, report))
+        elif (
+            outcome != "success"
+            or now_s > endpoint.known_until_s
+            or now_s - self._began_s > KNOWN_S
+            or self._report is not None
+        ):
+            self.end(started, outcome)
+        else:  # This is an inlined ``LiveService.release``.
+            endpoint.in_flight -= 1
+            started.service.in_flight -= 1
+        return None
 
     def after_error(
         self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
@@ -206,15 +239,16 @@ class BalancedCall(ABC, Generic[_R]):
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
             return None
-        failure = self.classify(error)
-        if failure == "client_error":
-            self.release(started, type(error).__name__)
+        outcome = self.classify(error)
+        if outcome == "client_error":
+            if self.is_response(error):
+                self.end(started, outcome)
+            else:
+                self.release(started, self.name_of(error))
             return None
-        if failure == "response":
-            self.end(started, True)
-            return None
-        self.end(started, False, self.name_of(error))
-        if failure == "timeout" and is_hedge:
+        self.end(started, outcome, self.name_of(error))
+        is_timeout = outcome == "failed_after_sending" and self.is_timeout(error)
+        if is_timeout and is_hedge:
             self._cut_short = started.endpoint
             # The attempt failed only because its timeout was shortened for hedging, so retry even
             # if the retry budget is exhausted.
@@ -222,22 +256,25 @@ class BalancedCall(ABC, Generic[_R]):
             return self._untried() or started.endpoint
         # The hedged attempt timed out too, so the whole service may be slow. Record the elapsed
         # time to increase the hedge delay for future calls.
-        if failure == "timeout" and self._cut_short is not None:
+        if is_timeout and self._cut_short is not None:
             self.route.note_time(monotonic() - self._began_s)
             self._cut_short = None
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
-        same = started.endpoint if failure == "reset" and len(self.tried) == 1 else None
-        endpoint = self.another(failure, same)
+        is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
+        same = started.endpoint if is_reset and len(self.tried) == 1 else None
+        endpoint = self.another(outcome, same, is_timeout=is_timeout)
         if endpoint is None:
             error.add_note(
                 f"Waypost tried these instances of {started.service.name}: {', '.join(self.tried)}."
             )
         return endpoint
 
-    def another(self, failure: FailureKind, otherwise: Endpoint | None = None) -> Endpoint | None:
+    def another(
+        self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
+    ) -> Endpoint | None:
         """Return the instance for another attempt, or None if the call must not be retried."""
-        is_sent = failure != "connect"
+        is_sent = outcome != "failed_before_sending"
         self._unsent += not is_sent
         if is_sent and not self.is_idempotent:
             why = "the request is not idempotent"
@@ -245,9 +282,7 @@ class BalancedCall(ABC, Generic[_R]):
             len(self.tried) - self._unsent >= self.router.max_attempts or self._unsent >= UNSENT_MAX
         ):
             why = "max_attempts was reached"
-        elif monotonic() + _SHORTEST_S >= self.ends_s or (
-            failure == "timeout" and self._has_timed_out
-        ):
+        elif monotonic() + _SHORTEST_S >= self.ends_s or (is_timeout and self._has_timed_out):
             why = "the call timed out"
         elif (endpoint := self._untried() or otherwise) is None:
             why = "there is no other instance"
@@ -256,7 +291,7 @@ class BalancedCall(ABC, Generic[_R]):
         else:
             # Retry at most once after the client library's own timeout expires, because that
             # timeout reflects how long the user is prepared to wait.
-            self._has_timed_out |= failure == "timeout" and self.router.attempt_timeout_s is None
+            self._has_timed_out |= is_timeout and self.router.attempt_timeout_s is None
             return endpoint
         if self._report is not None:
             self._report.gave_up = why

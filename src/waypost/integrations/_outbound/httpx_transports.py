@@ -6,20 +6,18 @@ be retried.
 """
 
 import ssl
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
 from functools import cached_property
-from typing import Any, ClassVar, Final, TypedDict, Unpack
+from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 import msgspec
 
 from waypost._client.host_names import lookup_allowance_s
-from waypost._client.service import StartedCall
-from waypost.balance import Endpoint
+from waypost.balance import Endpoint, Outcome
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import (
     CONNECT_S,
     BalancedCall,
-    FailureKind,
     shorter,
 )
 from waypost.integrations._outbound.balancer import (
@@ -30,6 +28,7 @@ from waypost.integrations._outbound.balancer import (
     router_of,
 )
 from waypost.integrations._outbound.instance_pools import InstancePools
+from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.model import Instance
@@ -90,36 +89,31 @@ class _InstanceUrl:
         self.host, self.raw_host, self.port = instance.host, instance.host.encode(), instance.port
 
 
-class _HeldBody:
-    """A wrapper around a streamed response body.
+class _FollowedStream:
+    """A response stream that reports its reads and its end to an ``OpenBody``."""
 
-    The call counts as in flight until the body is closed. This prevents the instance's connection
-    pool from being closed while the body is being read.
-    """
+    _chunks: AsyncIterator[bytes]
 
-    def __init__(self, stream: Any, started: StartedCall) -> None:
-        self._stream = stream
-        self._started = [started]
+    def __init__(self, stream: Any, body: OpenBody) -> None:
+        self._stream, self._body = stream, body
 
     def __iter__(self) -> Iterator[bytes]:
-        yield from self._stream
+        return self._body.chunks(iter(self._stream))
 
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        chunks: AsyncIterator[bytes] = aiter(self._stream)
-        return chunks
+    def __aiter__(self) -> Self:
+        self._chunks = aiter(self._stream)
+        return self
+
+    def __anext__(self) -> Awaitable[bytes]:
+        return self._body.next_chunk(self._chunks)
 
     def close(self) -> None:
-        self._release()
+        self._body.close()
         self._stream.close()
 
     async def aclose(self) -> None:
-        self._release()
+        self._body.close()
         await self._stream.aclose()
-
-    def _release(self) -> None:
-        if self._started:
-            started = self._started.pop()
-            started.service.release(started)
 
 
 class HttpxLibrary:
@@ -129,7 +123,7 @@ class HttpxLibrary:
         self.module = module
         self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
         streams = module.SyncByteStream, module.AsyncByteStream
-        self.body_class: Any = type("Body", (_HeldBody, *streams), {})
+        self.body_class: Any = type("Body", (_FollowedStream, *streams), {})
 
 
 class TransportState(msgspec.Struct, frozen=True):
@@ -197,13 +191,12 @@ class _AnyTransport:
         return [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
 
 
-def classify_httpx_error(library: Any, error: Exception) -> FailureKind:
+def classify_httpx_error(library: Any, error: Exception) -> Outcome:
     """Classify an exception that was raised by ``library``, which is httpx or httpx2."""
     if isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout):
-        return "connect"
-    if isinstance(error, library.NetworkError | library.RemoteProtocolError):
-        return "reset"
-    return "timeout" if isinstance(error, library.TimeoutException) else "client_error"
+        return "failed_before_sending"
+    failures = library.NetworkError, library.RemoteProtocolError, library.TimeoutException
+    return "failed_after_sending" if isinstance(error, failures) else "client_error"
 
 
 class _HttpxCall(BalancedCall[Any]):
@@ -225,8 +218,17 @@ class _HttpxCall(BalancedCall[Any]):
         )
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
-    def classify(self, error: Exception) -> FailureKind:
+    def classify(self, error: Exception) -> Outcome:
         return classify_httpx_error(self.library, error)
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(error, self.library.TimeoutException)
+
+    def has_open_body(self, response: Any) -> bool:
+        return type(response.stream) is not self.library.ByteStream
+
+    def follow(self, response: Any, body: OpenBody) -> None:
+        response.stream = self.transport.library.body_class(response.stream, body)
 
     def no_instance(self, why: str) -> Exception:
         error: Exception = self.library.ConnectError(why, request=self.request)
@@ -253,12 +255,9 @@ class _HttpxCall(BalancedCall[Any]):
                 return bool(value.isdigit()) and int(value) <= READ_AHEAD_BYTES
         return False
 
-    def hand_over(self, response: Any, sent: Any, endpoint: Endpoint) -> Any:
+    def hand_over(self, response: Any, sent: Any) -> Any:
         """Prepare a response for streaming to the caller, and restore the caller's read timeout."""
         sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
-        response.stream = self.transport.library.body_class(
-            response.stream, self.route.service.begin(endpoint)
-        )
         return response
 
 
@@ -267,7 +266,7 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
         pool, sent = self.addressed(endpoint, limit_s)
         response = pool.handle_request(sent)
         if not self.reads_ahead(response):
-            return self.hand_over(response, sent, endpoint)
+            return self.hand_over(response, sent)
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join(stream))
@@ -284,7 +283,7 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
         pool, sent = self.addressed(endpoint, limit_s)
         response = await pool.handle_async_request(sent)
         if not self.reads_ahead(response):
-            return self.hand_over(response, sent, endpoint)
+            return self.hand_over(response, sent)
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join([chunk async for chunk in stream]))

@@ -7,11 +7,14 @@ Sources: Finagle's ``RetryBudget``, and Dean and Barroso, The Tail at Scale (CAC
 """
 
 import socket
+from collections import deque
+from contextlib import suppress
 from time import monotonic
 from typing import Final
 
-from waypost._client.service import LiveService
+from waypost._client.service import LiveService, StartedCall
 from waypost._client.thread import client_loop_of
+from waypost.balance import Outcome
 from waypost.errors import WaypostError
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 
@@ -71,6 +74,8 @@ class Route:
         self.slowest_s = 0.0
         self.hedge_s = HEDGE_S_MIN
         """The automatic hedge delay, which is twice the slowest recent response time."""
+        self.ended: deque[tuple[StartedCall, Outcome | None, int | None]] = deque()
+        """Attempts whose bodies have ended, with their outcomes and times. See ``OpenBody``."""
         self.timer: HedgeTimer | None = None
         """The hedge timer of the event loop that made the latest call."""
 
@@ -98,6 +103,15 @@ class Route:
         self.slowest_s *= 0.99
         self.note_time(0)
         self.ages_s = now_s + 1
+
+    def record_ended(self) -> None:
+        """Pass the outcomes in ``ended`` to the pool."""
+        with suppress(IndexError):  # Another thread may take the last entry.
+            while self.ended:
+                started, outcome, waited_ns = self.ended.popleft()
+                started.endpoint.in_flight += 1  # ``end`` expects a call that is still in flight.
+                self.service.in_flight += 1
+                self.service.end(started, outcome, elapsed_ns=waited_ns)
 
     def note_time(self, elapsed_s: float) -> None:
         self.slowest_s = max(self.slowest_s, elapsed_s)

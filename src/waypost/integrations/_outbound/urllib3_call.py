@@ -7,8 +7,11 @@ from typing import Any, Final, TypeVar
 
 from urllib3 import Timeout, exceptions
 
-from waypost.integrations._outbound.balanced_call import CONNECT_S, FailureKind, shorter
+from waypost.balance import Outcome
+from waypost.integrations._outbound import urllib3_body
+from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
+from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
 
@@ -40,14 +43,29 @@ class Urllib3Call(SyncCall[_R]):
         is_idempotent = size < inf and router.may_repeat(method, target, headers)
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
-    def classify(self, error: Exception) -> FailureKind:
-        if isinstance(error, exceptions.MaxRetryError):
-            error = error.reason or error
+    def raw(self, response: _R) -> Any:
+        """Return the urllib3 response behind the library's response."""
+        return response
+
+    def cause(self, error: Exception) -> Exception:
+        """Return the urllib3 error behind the library's exception."""
+        return (error.reason or error) if isinstance(error, exceptions.MaxRetryError) else error
+
+    def classify(self, error: Exception) -> Outcome:
+        error = self.cause(error)
         if isinstance(error, exceptions.ConnectTimeoutError):  # This includes refused connections.
-            return "connect"
-        if isinstance(error, exceptions.ProtocolError | exceptions.SSLError):
-            return "reset"
-        return "timeout" if isinstance(error, exceptions.ReadTimeoutError) else "client_error"
+            return "failed_before_sending"
+        failures = exceptions.ProtocolError, exceptions.SSLError, exceptions.ReadTimeoutError
+        return "failed_after_sending" if isinstance(error, failures) else "client_error"
+
+    def is_timeout(self, error: Exception) -> bool:
+        return isinstance(self.cause(error), exceptions.ReadTimeoutError)
+
+    def has_open_body(self, response: _R) -> bool:
+        return urllib3_body.is_open(self.raw(response))
+
+    def follow(self, response: _R, body: OpenBody) -> None:
+        urllib3_body.follow(self.raw(response), body)
 
     def timeout(self, given: Any, limit_s: float) -> Timeout:
         """Build a timeout from a number, None, a (connect, read) pair or a ``Timeout``."""

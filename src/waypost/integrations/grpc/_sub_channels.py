@@ -1,5 +1,6 @@
 """Subchannel management and status handling, shared by the blocking and asyncio channels."""
 
+import re
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -12,8 +13,9 @@ from grpc import StatusCode
 
 from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
-from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import BalancedCall, FailureKind
+from waypost.balance import Endpoint, Outcome
+from waypost.balance.outcome import outcome_of_grpc_code
+from waypost.integrations._outbound.balanced_call import FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
@@ -26,13 +28,10 @@ LOOK_S: Final = 0.05
 Each poll only reads local memory, so frequent polling is cheap.
 """
 Options = Sequence[tuple[str, Any]]
-FAILURE_KINDS: Final[dict[StatusCode, FailureKind]] = {
-    StatusCode.UNAVAILABLE: "server_error",
-    StatusCode.INTERNAL: "server_error",
-    StatusCode.UNKNOWN: "server_error",
-    StatusCode.CANCELLED: "reset",  # A server that is shutting down cancels its calls.
-    StatusCode.DEADLINE_EXCEEDED: "timeout",
-}
+_PUSHBACK: Final = "grpc-retry-pushback-ms"
+"""The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
+_MESSAGE_ERRORS: Final = ("message larger than max", "Exception serializing request")
+"""Details of the errors with which gRPC itself rejects a message, whichever instance is called."""
 
 
 class SubChannel:
@@ -139,8 +138,17 @@ def _is_declared_idempotent(path: str) -> bool:
     return False
 
 
+def _pushback_s(trailers: Any) -> float | None:
+    """Return the delay that a server demands before a retry. It is infinite to forbid a retry."""
+    for key, value in trailers or ():
+        if key == _PUSHBACK:
+            return int(value) / 1_000 if re.fullmatch(r"\d{1,15}", str(value)) else inf
+    return None
+
+
 class GrpcCall(BalancedCall[Any]):
     _unsent_error: Exception | None = None
+    _not_before_s = 0.0
 
     def __init__(
         self,
@@ -184,6 +192,8 @@ class GrpcCall(BalancedCall[Any]):
         failure. A server could return the same message if one of its downstream calls failed, so
         the message is trusted only if the subchannel is disconnected.
         """
+        if (pushback_s := _pushback_s(error.trailing_metadata())) is not None:
+            self._not_before_s = max(self._not_before_s, monotonic() + pushback_s)
         core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
         failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value
         has_failed = (
@@ -194,14 +204,38 @@ class GrpcCall(BalancedCall[Any]):
         ):
             self._unsent_error = error
 
-    def classify(self, error: Any) -> FailureKind:
-        if not hasattr(error, "trailing_metadata"):
+    def classify(self, error: Any) -> Outcome:
+        if not self.is_response(error):
             return "client_error"
-        return (
-            "connect"
-            if error is self._unsent_error
-            else FAILURE_KINDS.get(error.code(), "response")
-        )
+        if error is self._unsent_error:
+            return "failed_before_sending"
+        return self._outcome_of_status(error.code(), error.details(), error.trailing_metadata())
+
+    def _outcome_of_status(self, code: StatusCode, details: str | None, trailers: Any) -> Outcome:
+        if code is StatusCode.OK:
+            return "success"
+        if self.method.channel.is_closed or any(map((details or "").__contains__, _MESSAGE_ERRORS)):
+            return "client_error"
+        if code is StatusCode.CANCELLED:  # A server that is shutting down cancels its calls.
+            return "failed_after_sending"
+        if code is StatusCode.UNAVAILABLE and _pushback_s(trailers) is not None:
+            return "overloaded"
+        return outcome_of_grpc_code(code.name)
+
+    def is_timeout(self, error: Any) -> bool:
+        return error.code() is StatusCode.DEADLINE_EXCEEDED
+
+    def is_response(self, error: Exception) -> bool:
+        return hasattr(error, "trailing_metadata")
+
+    def another(
+        self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
+    ) -> Endpoint | None:
+        if self._not_before_s == inf:
+            if self._report is not None:
+                self._report.gave_up = "the server's pushback forbids a retry"
+            return None
+        return super().another(outcome, otherwise, is_timeout=is_timeout)
 
     def name_of(self, error: Any) -> str:
         return str(error.code().name)
@@ -219,14 +253,16 @@ class GrpcCall(BalancedCall[Any]):
             self.finish()
             raise
 
-    def closed(self, started: StartedCall, code: StatusCode) -> None:
-        """Record the end of a call that was started with ``open``.
-
-        The duration of a successful call is not recorded, because the lifetime of a stream does not
-        reflect the instance's latency.
-        """
-        if FAILURE_KINDS.get(code) == "server_error":
-            self.end(started, False, code.name)
+    def closed(
+        self, started: StartedCall, code: StatusCode | None, details: str = "", trailers: Any = ()
+    ) -> None:
+        """Record the end of a call from ``open``. ``code`` is None if the caller canceled it."""
+        if code is None:
+            self.release(started, "abandoned")
+        elif code is StatusCode.DEADLINE_EXCEEDED and self.method.kind != "unary_unary":
+            # A deadline is also the usual way to limit a stream that has no end.
+            self.end(started, None, code.name)
         else:
-            self.release(started, code.name if code in FAILURE_KINDS else "")
+            outcome = self._outcome_of_status(code, details, trailers)
+            self.end(started, outcome, "" if outcome in FINAL_OUTCOMES else code.name)
         self.finish()

@@ -126,9 +126,11 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
 
         def end() -> None:
             done = reference()
-            context.run(
-                self.closed, started, grpc.StatusCode.CANCELLED if done is None else done.code()
-            )
+            if done is None or done.cancelled():
+                context.run(self.closed, started, None)
+            else:
+                status = done.code(), done.details(), done.trailing_metadata()
+                context.run(self.closed, started, *status)
 
         if not call.add_callback(end):
             end()

@@ -1,8 +1,9 @@
 """Load balancing for ``grpc.aio`` clients, and registration of ``grpc.aio`` servers."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Self
@@ -83,6 +84,60 @@ class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
         return AioRpcError(self.code_of_none, Metadata(), Metadata(), why)
 
 
+async def _run(
+    method: NamedMethod,
+    request: Any,
+    ends_s: float | None,
+    options: dict[str, Any],
+    make: Callable[[_AioGrpcCall], Awaitable[Any]],
+) -> Any:
+    router, host = method.channel.router, method.channel.host
+    route = router.routes.get(host) or await router.find_async(host)
+    assert route is not None
+    for sub in method.channel.subs.take_unused():
+        await sub.channel.close()
+    timeout_s = None if ends_s is None else max(0, ends_s - monotonic())
+    call = _AioGrpcCall(method, route, request, timeout_s, options)
+    while options and call.waits_for_instance:
+        await asyncio.sleep(LOOK_S)
+        call.renew_limit()
+    return await make(call)
+
+
+async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
+    """Open a stream, pass it to ``opened``, and wait until the stream ends."""
+    started, real = call.open()
+    opened.set_result(real)
+    status: tuple[Any, ...] = (None,)
+    try:
+        code = await real.code()
+        if code is not grpc.StatusCode.CANCELLED:
+            status = code, await real.details(), await real.trailing_metadata()
+    except asyncio.CancelledError:
+        real.cancel()
+        raise
+    finally:
+        call.closed(started, *status)
+
+
+def _end(future: "asyncio.Future[Any]", result: Any) -> None:
+    if future.done():
+        return
+    if isinstance(result, Exception):
+        future.set_exception(result)
+        future.exception()  # Suppress asyncio's "never retrieved" warning.
+    elif isinstance(result, BaseException):
+        future.cancel()
+    else:
+        future.set_result(result)
+
+
+def _pass_on(future: "asyncio.Future[Any]", task: "asyncio.Task[Any]") -> None:
+    _end(
+        future, asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+    )
+
+
 @grpc.aio.UnaryUnaryCall.register
 class _DeferredCall:
     """The call object that a stub returns immediately, before an instance is picked.
@@ -96,45 +151,19 @@ class _DeferredCall:
     ) -> None:
         self._ends_s = None if timeout_s is None else monotonic() + timeout_s
         loop = asyncio.get_running_loop()
-        self._work = self._run(method, request, options)
+        self._work = _run(method, request, self._ends_s, options, self._maker())
         self._runner: asyncio.Task[Any] | None = None
         self._outcome: asyncio.Future[Any] = loop.create_future()
         self._start = loop.call_soon(self._run_apart)
 
+    def _maker(self) -> Callable[[_AioGrpcCall], Awaitable[Any]]:
+        return _AioGrpcCall.run
+
     def _run_apart(self) -> None:
-        def pass_on(task: "asyncio.Task[Any]") -> None:
-            self._end(
-                asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
-            )
-
+        # Neither the handle nor the task may refer to this object, or it could not be dropped.
+        self._start.cancel()
         self._runner = asyncio.create_task(self._work)
-        self._runner.add_done_callback(pass_on)
-
-    def _end(self, outcome: Any) -> None:
-        if self._outcome.done():
-            return
-        if isinstance(outcome, Exception):
-            self._outcome.set_exception(outcome)
-            self._outcome.exception()  # Suppress asyncio's "never retrieved" warning.
-        elif isinstance(outcome, BaseException):
-            self._outcome.cancel()
-        else:
-            self._outcome.set_result(outcome)
-
-    async def _run(self, method: NamedMethod, request: Any, options: dict[str, Any]) -> Any:
-        router, host = method.channel.router, method.channel.host
-        route = router.routes.get(host) or await router.find_async(host)
-        assert route is not None
-        for sub in method.channel.subs.take_unused():
-            await sub.channel.close()
-        call = _AioGrpcCall(method, route, request, self.time_remaining(), options)
-        while options and call.waits_for_instance:
-            await asyncio.sleep(LOOK_S)
-            call.renew_limit()
-        return await self._make(call)
-
-    def _make(self, call: _AioGrpcCall) -> Any:
-        return call.run()
+        self._runner.add_done_callback(partial(_pass_on, self._outcome))
 
     async def _real(self) -> Any:
         return (await asyncio.shield(self._outcome))[0]
@@ -166,9 +195,9 @@ class _DeferredCall:
             # should keep running, so undo that cancellation.
             if self._outcome.cancelled() and task is not None:
                 task.uncancel()
-            self._end(error)
+            _end(self._outcome, error)
             raise
-        self._end(outcome)
+        _end(self._outcome, outcome)
         return outcome[1]
 
     async def initial_metadata(self) -> Any:
@@ -215,21 +244,19 @@ class _DeferredCall:
 class _DeferredStream(_DeferredCall):
     """A streaming call, whose background task runs until the stream ends."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, method: NamedMethod, request: Any, *arguments: Any) -> None:
         self._opened: asyncio.Future[Any] = asyncio.Future()
+        # gRPC lets a dropped call continue while it consumes an iterator of requests.
+        self._ends_if_dropped = method.kind == "unary_stream" or request is None
+        super().__init__(method, request, *arguments)
 
-    async def _make(self, call: _AioGrpcCall) -> None:
-        started, real = call.open()
-        self._opened.set_result(real)
-        code = grpc.StatusCode.CANCELLED
-        try:
-            code = await real.code()
-        except asyncio.CancelledError:
-            real.cancel()
-            raise
-        finally:
-            call.closed(started, code)
+    def __del__(self) -> None:
+        if self._ends_if_dropped and self._runner is not None and not self._runner.done():
+            with suppress(RuntimeError):  # The event loop may be closed.
+                self._runner.get_loop().call_soon_threadsafe(self._runner.cancel)
+
+    def _maker(self) -> Callable[[_AioGrpcCall], Awaitable[Any]]:
+        return partial(_stream, self._opened)
 
     async def _real(self) -> Any:
         if not self._opened.done():

@@ -1,0 +1,105 @@
+"""Follows a response body that the caller reads, because an attempt lasts until its body ends.
+
+Invariants:
+
+- The attempt ends exactly once: when the body is complete, breaks, is closed or is dropped.
+- Ending it takes no lock and writes no log. The libraries close responses in finalizers, which can
+  run in any thread, even in the middle of an update of the pool. The outcome is therefore queued,
+  and the next call to the service records it.
+"""
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from time import monotonic_ns
+from typing import Any, TypeVar
+
+from waypost._client.service import StartedCall
+from waypost.balance import Outcome
+from waypost.integrations._outbound.call_report import AttemptReport
+from waypost.integrations._outbound.route import Route
+
+_T = TypeVar("_T")
+
+
+class OpenBody:
+    """An attempt whose response headers have arrived, and whose body has not ended yet."""
+
+    __slots__ = ("_open", "_outcome", "_report", "_route", "_waited_ns")
+
+    def __init__(
+        self,
+        route: Route,
+        started: StartedCall,
+        outcome: Outcome | None,
+        report: AttemptReport | None = None,
+    ) -> None:
+        """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
+        self._route, self._outcome, self._report = route, outcome, report
+        self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
+        self._waited_ns = monotonic_ns() - started.began_ns
+        """The time spent waiting for the instance, without the caller's pauses between reads."""
+
+    def read(self, read: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
+        """Call a function that waits for the next part of the body, and return its result."""
+        began_ns = monotonic_ns()
+        try:
+            part = read(*arguments, **options)
+        except BaseException as error:
+            self.fail(error)
+            raise
+        self._waited_ns += monotonic_ns() - began_ns
+        return part
+
+    def chunks(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield all chunks of the body, and then end the attempt."""
+        while (chunk := self.read(next, chunks, None)) is not None:
+            yield chunk
+        self.close()
+
+    async def next_chunk(self, chunks: AsyncIterator[bytes]) -> bytes:
+        """Return the next chunk of the body, or end the attempt and raise StopAsyncIteration."""
+        began_ns = monotonic_ns()
+        try:
+            chunk = await anext(chunks, None)
+        except BaseException as error:
+            self.fail(error)
+            raise
+        self._waited_ns += monotonic_ns() - began_ns
+        if chunk is None:
+            self.close()
+            raise StopAsyncIteration
+        return chunk
+
+    def arrive(self) -> None:
+        """End the attempt now, for a library that receives the body without the caller's help."""
+        for started in self._open[:]:
+            self._waited_ns = monotonic_ns() - started.began_ns
+        self.close()
+
+    def close(self) -> None:
+        """End the attempt with the outcome of its status.
+
+        This also applies if the caller needs no more of the body. Some SDKs close every stream at
+        its last event, and their calls must count as successes.
+        """
+        self._end(self._outcome, self._waited_ns)
+
+    def fail(self, error: BaseException) -> None:
+        """End the attempt, because the body broke or the caller stopped waiting for it."""
+        is_broken = isinstance(error, Exception)
+        if self._open and self._report is not None:
+            self._report.error = type(error).__name__ if is_broken else "abandoned"
+        self._end("failed_after_sending" if is_broken else None, None)
+
+    def _end(self, outcome: Outcome | None, waited_ns: int | None) -> None:
+        try:
+            started = self._open.pop()
+        except IndexError:
+            return
+        started.endpoint.in_flight -= 1
+        started.service.in_flight -= 1
+        if self._outcome is not None:
+            if waited_ns is None and outcome is None:
+                waited_ns = monotonic_ns() - started.began_ns
+            self._route.ended.append((started, outcome, waited_ns))
+
+    __del__ = close
