@@ -10,6 +10,7 @@ their ``with`` block in the child has no effect.
 
 import os
 import threading
+from _thread import LockType
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import wraps
@@ -19,8 +20,10 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 from waypost._client.check import Check
 from waypost._client.core import ClientCore, open_core
 from waypost._client.desired_state import RegistrationState
+from waypost._client.forks import after_fork
 from waypost._client.live_views import ChangeQueue
 from waypost._client.options import ConnectOptions
+from waypost._client.os_threads import has_greenlets
 from waypost._client.registration import Registration, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
 from waypost._client.service import LiveService, StartedCall, outcome_of_block
@@ -503,10 +506,17 @@ class ForkSafeClient:
 
     def __init__(self, options: ConnectOptions) -> None:
         self._options = options
-        self._lock = threading.Lock()
+        self._locks: dict[bool, LockType] = {}
         self._registry: Registry | None = None
         self._is_closed = False
         _open_registries.add(self)
+
+    @property
+    def _lock(self) -> LockType:
+        # Opening a client yields to other greenlets, so a lock from before gevent's patch would
+        # block all of them.
+        is_green = has_greenlets()
+        return self._locks.get(is_green) or self._locks.setdefault(is_green, threading.Lock())
 
     def close(self) -> None:
         """Close the client of this process, if one was opened."""
@@ -529,7 +539,7 @@ class ForkSafeClient:
 
     def abandon_in_child(self) -> None:
         """Discard the inherited client after a fork, so that the child opens a new client."""
-        self._lock = threading.Lock()  # Another thread may have held the lock during the fork.
+        self._locks = {}  # Another thread may have held the lock during the fork.
         self._registry = None
 
 
@@ -608,5 +618,4 @@ def _abandon_all() -> None:
         registry.abandon_in_child()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_abandon_all)
+after_fork(_abandon_all)

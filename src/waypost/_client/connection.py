@@ -25,6 +25,7 @@ from typing import Final, cast
 import msgspec
 
 from waypost import __version__
+from waypost._client.forks import after_fork
 from waypost._client.host_names import server_names
 from waypost._client.node_tls import connect_to_node
 from waypost._protocol import wire
@@ -495,5 +496,4 @@ def _let_go_in_child() -> None:
     os.close(null)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_let_go_in_child)
+after_fork(_let_go_in_child)

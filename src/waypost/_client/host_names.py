@@ -14,10 +14,12 @@ import contextlib
 import socket
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from ipaddress import ip_address
-from threading import Thread
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
+
+from waypost._client.os_threads import start_thread
 
 LOOKUP_TIMEOUT_S: Final = 12.0
 """How long to wait for the first lookup of a name.
@@ -143,7 +145,7 @@ class HostNames:
                 del self._names[host]  # Every task that was waiting for this name has given up.
                 continue
             self._threads += 1
-            Thread(target=self._look_up, args=(loop, host), name="look-up", daemon=True).start()
+            start_thread(partial(self._look_up, loop, host), "look-up")
 
     def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
         result: _Result

@@ -5,14 +5,14 @@ it, all workers would pick the same instances and retry in lockstep. Drawing fro
 disturb the application's reproducible sequence.
 """
 
-import os
 from random import Random
 from typing import Final
+
+from waypost._client.forks import after_fork
 
 _random = Random()
 random: Final = _random.random
 """Return a random number in [0, 1)."""
 
 # Reseed after a fork. Otherwise, all child processes would generate the same random numbers.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_random.seed)
+after_fork(_random.seed)

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from threading import RLock
 from types import TracebackType
 from typing import Final
 from weakref import WeakSet
@@ -20,6 +19,7 @@ import msgspec
 
 from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
+from waypost._client.os_threads import OsLock
 from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._protocol.queries import select
 from waypost.balance import Endpoint, Outcome, PolicyName, Pool
@@ -164,7 +164,7 @@ class LiveService:
         self._timeout_s = timeout_s
         self.records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
-        self._lock = RLock()  # Use an RLock, because a log handler may call this service.
+        self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
         self.is_ready = False
         """Whether the pool has been filled from a loaded view."""
         self.is_closed = False

@@ -24,6 +24,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.os_threads import run_in_thread
 from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
@@ -153,7 +154,7 @@ class ServiceCache:
         self._remembered: dict[ServiceName, CachedService] = {}
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._writing: asyncio.Task[None] | None = None
+        self._writing: asyncio.Future[None] | None = None
         self._has_complained = False
 
     def known(
@@ -229,9 +230,7 @@ class ServiceCache:
             self._timer = asyncio.get_running_loop().call_later(WRITE_AFTER_S, self._start_writing)
             return
         entries = self._take_due()
-        self._writing = asyncio.get_running_loop().create_task(
-            asyncio.to_thread(self._write, entries)
-        )
+        self._writing = run_in_thread(lambda: self._write(entries), "waypost cache")
 
     def _take_due(self) -> list[CachedService]:
         due, self._due = self._due, {}

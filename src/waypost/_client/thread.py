@@ -10,16 +10,22 @@ automatically. The thread does not survive a fork. In the child, inherited clien
 
 import asyncio
 import atexit
-import os
-import selectors
-import sys
-import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import wraps
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
+from time import monotonic
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
+from waypost._client.forks import after_fork
+from waypost._client.os_threads import (
+    Flag,
+    OsLock,
+    has_greenlets,
+    refuse_eventlet,
+    start_thread,
+    unpatched,
+)
 from waypost.errors import Unavailable
 
 _T = TypeVar("_T")
@@ -46,7 +52,7 @@ class ClientLoop:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._lock = threading.Lock()
+        self._lock = OsLock()
         self._why_not = ""
         """The reason why the loop rejects new work, or "" while it accepts work."""
 
@@ -68,6 +74,8 @@ class ClientLoop:
         """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
         future = self.submit(what)
         try:
+            if has_greenlets():
+                _wait_for(future)
             return future.result()
         finally:
             future.cancel()
@@ -107,8 +115,14 @@ class ClientLoop:
 
     def end_in_child(self) -> None:
         """Reject all further work. This is called in a forked child, which has no client thread."""
-        self._lock = threading.Lock()  # Another thread may have held the lock during the fork.
+        self._lock = OsLock()  # Another thread may have held the lock during the fork.
         self.end(INHERITED)
+
+
+def _wait_for(future: "Future[Any]", timeout_s: float | None = None) -> None:
+    is_done = Flag()
+    future.add_done_callback(lambda _: is_done.set())
+    is_done.wait(timeout_s)
 
 
 class OnClientLoop(Protocol):
@@ -146,45 +160,17 @@ def on_client_loop(
     return run
 
 
-def has_green_threads() -> bool:
-    """Return True if gevent has monkey-patched threads into greenlets."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
-
-
-def _selector_for_greenlets() -> selectors.BaseSelector:
-    """Create a selector that unsets the running event loop while other greenlets run.
-
-    Otherwise, every request handler would appear to run inside an event loop, which Django rejects.
-    """
-    selector: Any = selectors.DefaultSelector()
-    select, set_running = selector.select, asyncio._set_running_loop  # pyright: ignore[reportPrivateUsage]
-
-    def select_unseen(timeout: float | None) -> Any:
-        loop = asyncio.get_running_loop()
-        set_running(None)
-        try:
-            return select(timeout)
-        finally:
-            set_running(loop)
-
-    selector.select = select_unseen
-    return cast("selectors.BaseSelector", selector)
-
-
 class ClientThread(ClientLoop):
     """The shared client thread, which runs while ``count`` is greater than 0."""
 
     def __init__(self) -> None:
         # Use the standard event loop even if uvloop is installed. A forked child process inherits
         # this loop and then abandons it, and abandoning a uvloop loop is not safe.
-        selector = _selector_for_greenlets() if has_green_threads() else None
-        super().__init__(asyncio.SelectorEventLoop(selector))
+        super().__init__(asyncio.SelectorEventLoop(unpatched("selectors", "DefaultSelector")()))
         self.clients: set[Client] = set()
         self.count = 0
         """The number of clients that are open or being opened."""
-        self.thread = threading.Thread(target=self._serve, name="waypost client", daemon=True)
-        self.thread.start()
+        self.has_ended = start_thread(self._serve, "waypost client")
 
     def stop(self) -> None:
         """Stop the thread after it finishes the work that was already submitted."""
@@ -206,7 +192,7 @@ class _Threads:
     """Starts and stops the client thread of this process by reference counting."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = OsLock()
         self._thread: ClientThread | None = None
         self._inherited: list[ClientThread] = []
         """The thread objects that were inherited from the parent process.
@@ -236,12 +222,14 @@ class _Threads:
         if thread is None:
             return
         with suppress(Unavailable):  # The thread may have just stopped.
-            wait([thread.submit(client.close()) for client in list(thread.clients)], STOP_S)
-        thread.thread.join(SHUTDOWN_TIMEOUT_S)
+            ends_s = monotonic() + STOP_S
+            for future in [thread.submit(client.close()) for client in list(thread.clients)]:
+                _wait_for(future, max(0.0, ends_s - monotonic()))
+        thread.has_ended.wait(SHUTDOWN_TIMEOUT_S)
 
     def leave_behind(self) -> None:
         """Reset the state after a fork, because the client thread does not exist in the child."""
-        self._lock = threading.Lock()
+        self._lock = OsLock()
         if self._thread is not None:
             self._thread.end_in_child()
             self._inherited.append(self._thread)
@@ -250,12 +238,12 @@ class _Threads:
 
 _threads = _Threads()
 atexit.register(_threads.close_all)
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_threads.leave_behind)
+after_fork(_threads.leave_behind)
 
 
 def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:
     """Open a client on the shared client thread."""
+    refuse_eventlet()
     thread = _threads.enter()
 
     def begin() -> _C:

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Any, Unpack
 
 from waypost._client.desired_state import HOST_TO_FIND
+from waypost._client.os_threads import refuse_eventlet
 from waypost._client.registration import made_up_id
-from waypost._client.thread import has_green_threads
 from waypost.errors import Invalid
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
@@ -44,7 +44,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
 
     Returns:
         The hook. To combine it with your own hook, call it with the ``server`` argument. The hook
-        raises ``Invalid`` if gevent has patched the master, or if gunicorn has no TCP port and
+        raises ``Invalid`` if the workers use eventlet, or if gunicorn has no TCP port and
         ``port`` is not set.
 
     Raises:
@@ -56,15 +56,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
-        # Under gevent, the registration thread is a greenlet, and greenlets survive a fork. Every
-        # worker would inherit the greenlet and register the server again, so reject this setup.
-        if has_green_threads():
-            raise Invalid(
-                "The when_ready hook cannot run in a gunicorn master that gevent has patched. "
-                "Patch only in the workers and omit --preload, or use 'waypost register -- "
-                "gunicorn ...' instead of the hook.",
-                field="when_ready",
-            )
+        refuse_eventlet(is_selected="eventlet" in str(server.worker_class.__mro__).lower())
         # With reuse_port, the master has no sockets, so fall back to the configured addresses.
         names = [each.getsockname() for each in server.LISTENERS] or server.cfg.address
         places = [Listening.at(each, bool(server.cfg.is_ssl)) for each in names]

@@ -7,7 +7,6 @@ Example::
 
 import atexit
 import signal
-import threading
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost.integrations._inbound.load_meter import LoadMeter
@@ -17,7 +16,7 @@ from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     registered_by_master,
 )
-from waypost.integrations._inbound.stop_signal import StopSignal, signal_main_thread
+from waypost.integrations._inbound.stop_signal import StopSignal, is_main_thread, signal_main_thread
 from waypost.integrations._options import HookOptions
 
 __all__ = ["HookOptions", "registered"]
@@ -52,7 +51,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     registration = ServerRegistration(name, meter, options)
     stop_signal = StopSignal(lambda: registration.stop(drain=True))
     stop_signal.hold_hypercorn()
-    if threading.current_thread() is threading.main_thread() and hasattr(signal, "SIGURG"):
+    if is_main_thread() and hasattr(signal, "SIGURG"):
         # The server installs its SIGTERM handler after this function returns, and only the main
         # thread can replace a signal handler. The background thread therefore sends SIGURG to the
         # main thread, whose SIGURG handler wraps the server's SIGTERM handler. SIGURG is safe to

@@ -9,10 +9,10 @@ instance appear fast.
 """
 
 import os
-import threading
 from math import log1p
 from time import monotonic
 
+from waypost._client.os_threads import OsLock
 from waypost.balance.outcome import Outcome
 from waypost.model import LoadReport
 
@@ -25,7 +25,12 @@ class LoadMeter:
         self._open_s = 0.0
         """The sum of all request end times minus the sum of all request start times."""
         self._reported = 0, 0
-        self._lock = threading.Lock()
+        self._lock = OsLock()
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether a request is in progress or a response is being streamed."""
+        return bool(self._open or self._streams)
 
     def begin(self) -> None:
         with self._lock:
@@ -52,7 +57,7 @@ class LoadMeter:
         """Return the load since the previous report, or None if the process was idle."""
         # Don't take the lock in an idle process. The gunicorn master is always idle, and if it
         # forked while holding the lock, the new worker would deadlock.
-        if not (self._open or self._streams) and self._reported == (self.completed, self.failed):
+        if not self.has_requests and self._reported == (self.completed, self.failed):
             return None
         with self._lock:
             as_if_ended = self._open * monotonic()

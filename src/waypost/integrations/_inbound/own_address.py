@@ -98,9 +98,9 @@ def _listening_sockets() -> dict[int, Any]:
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 # SOCK_NONBLOCK keeps Python from changing the socket's blocking mode, even if a
-                # default timeout is set.
+                # default timeout is set. Gevent's socket class would change the mode too.
                 kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
-                borrowed = socket.socket(type=kind, fileno=descriptor)
+                borrowed = socket.SocketType(type=kind, fileno=descriptor)
                 try:
                     if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                         names[descriptor] = borrowed.getsockname()

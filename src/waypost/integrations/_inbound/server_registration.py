@@ -10,7 +10,6 @@ Registration problems never prevent the server from starting, and delay its shut
 import asyncio
 import logging
 import os
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic, sleep
@@ -27,6 +26,7 @@ from waypost._client.arguments import (
 from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
 from waypost._client.options import ConnectOptions
+from waypost._client.os_threads import Flag, refuse_eventlet, start_thread
 from waypost._client.registration import Registration, request_of
 from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
@@ -83,6 +83,7 @@ class ServerRegistration:
     """Manages a server's registration from one of its processes, on a background thread."""
 
     def __init__(self, name: str, meter: LoadMeter | None, options: HookOptions) -> None:
+        refuse_eventlet()
         self.name, self._service = name, validate_service(name)
         check_options(options, HookOptions.__annotations__)
         details: dict[str, Any] = dict(options)
@@ -105,8 +106,9 @@ class ServerRegistration:
         consumer_name.served.append(self._service)
         self._meter, self._address = meter, registry
         self._drain_s, self._linger_s = drain, linger
-        self._thread: threading.Thread | None = None
-        self._stopping = threading.Event()
+        self._has_ended: Flag | None = None
+        self._pid = 0
+        self._stopping = Flag()
         self._drains = False
         self._registration: Registration | None = None
         self._instance_id = ""
@@ -115,7 +117,7 @@ class ServerRegistration:
 
     @property
     def is_running(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
+        return self._pid == os.getpid() and not (self._has_ended and self._has_ended.is_set)
 
     def start(
         self,
@@ -139,20 +141,19 @@ class ServerRegistration:
                 workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
                 self._live(Registry(open_core(options, program)), found, workers)
 
-        self._stopping, self._registration = threading.Event(), None
-        self._thread = threading.Thread(target=run, name=f"waypost {self.name}", daemon=True)
-        self._thread.start()
+        self._stopping, self._registration = Flag(), None
+        self._has_ended, self._pid = start_thread(run, f"waypost {self.name}"), os.getpid()
 
     def stop(self, *, drain: bool) -> None:
         """Block until the instance is drained, deregistered or taken over by another worker.
 
         Pass ``drain=True`` only if the server keeps serving requests during this call.
         """
-        if self._thread is not None and self.is_running:
-            if not self._stopping.is_set():
+        if self._has_ended is not None and self.is_running:
+            if not self._stopping.is_set:
                 self._drains = drain
                 self._stopping.set()
-            self._thread.join(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
+            self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
 
     def report_only(self) -> None:
         """Start reporting this process's load without registering an instance.
@@ -198,7 +199,7 @@ class ServerRegistration:
             client_loop_of(registry).submit(registry.report_load(self._measure))
         may_go_on = False
         try:
-            while not self._stopping.is_set():
+            while not self._stopping.is_set:
                 self.on_look()
                 self._keep_registered(registry, found, workers)
                 self._stopping.wait(LOOK_S)

@@ -18,6 +18,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from waypost._client.os_threads import has_greenlets, start_thread
+
 
 class StopSignal:
     """Intercepts SIGTERM, runs ``drain`` on another thread, and then forwards the signal.
@@ -39,7 +41,7 @@ class StopSignal:
 
         This has no effect unless it is called on the main thread.
         """
-        if threading.current_thread() is not threading.main_thread() or self.is_held:
+        if not is_main_thread() or self.is_held:
             return
         theirs = signal.getsignal(signal.SIGTERM)
         name, owner = getattr(theirs, "__name__", ""), os.getpid()
@@ -96,10 +98,17 @@ class StopSignal:
             signal_main_thread(then)
 
         is_first, self._has_begun = not self._has_begun, True
-        threading.Thread(target=drain, args=(is_first,), name="waypost drain", daemon=True).start()
+        start_thread(lambda: drain(is_first), "waypost drain")
 
 
 _under_hypercorn: list[StopSignal] = []
+
+
+def is_main_thread() -> bool:
+    """Return True on the thread that can install signal handlers, in any of its greenlets."""
+    if has_greenlets():
+        return bool(sys.modules["gevent"].get_hub().main_hub)
+    return threading.current_thread() is threading.main_thread()
 
 
 def signal_main_thread(number: int) -> None:
@@ -108,7 +117,9 @@ def signal_main_thread(number: int) -> None:
     A signal sent to the whole process could be delivered to another thread, and would then not wake
     the main thread.
     """
-    if hasattr(signal, "pthread_kill"):
+    if has_greenlets():  # Gevent replaces the id of the main thread with the id of a greenlet.
+        os.kill(os.getpid(), number)
+    elif hasattr(signal, "pthread_kill"):
         signal.pthread_kill(threading.main_thread().ident or 0, number)
     elif number:  # Skip signal 0, which is invalid on Windows.
         signal.raise_signal(number)

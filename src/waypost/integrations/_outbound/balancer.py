@@ -2,7 +2,6 @@
 
 import os
 import re
-import threading
 import weakref
 from collections.abc import Collection, Mapping, Sequence
 from fnmatch import translate
@@ -11,6 +10,8 @@ from typing import Any, Final
 from waypost._client.blocking import BlockingRegistry, current_core
 from waypost._client.connect import ADDRESS_VARIABLE, connect
 from waypost._client.core import ClientCore
+from waypost._client.forks import after_fork
+from waypost._client.os_threads import OsLock
 from waypost._client.registry import Registry
 from waypost._client.service import LiveService
 from waypost.balance import DEFAULT_POLICY, PolicyName
@@ -193,7 +194,7 @@ class _SharedClients:
         self.forget()
 
     def forget(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = OsLock()
         self._clients: dict[str, BlockingRegistry] = {}
         self._routes: dict[LiveService, Route] = {}
         for router in list(self._routers):
@@ -243,5 +244,4 @@ class _SharedClients:
 _shared: Final = _SharedClients()
 shared_route: Final = _shared.route
 close_shared_clients: Final = _shared.close
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_shared.forget)
+after_fork(_shared.forget)

@@ -1,0 +1,141 @@
+"""Operating system threads and locks, also in a process that gevent has patched.
+
+Gevent turns the standard library's threads into greenlets, which cannot run the client. Asyncio
+tracks the running loop per operating system thread, so every other greenlet would appear to run on
+the client's loop. Greenlets also survive a fork, and one busy greenlet would stop lease renewals.
+
+Background work therefore always runs on real threads, whether gevent patches the process before or
+after they start. A greenlet that waits for such a thread lets the other greenlets run.
+"""
+
+import _thread
+import asyncio
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import ExitStack
+from importlib import import_module
+from typing import Any
+
+from waypost.errors import Invalid
+
+OsLock = _thread.RLock
+"""A reentrant lock that gevent does not patch. Do not wait for I/O while holding it."""
+
+
+def refuse_eventlet(*, is_selected: bool = False) -> None:
+    """Raise ``Invalid`` if eventlet has patched this process, or if a server is about to use it."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if is_selected or (patcher and any(map(patcher.is_monkey_patched, ("thread", "socket")))):
+        raise Invalid(
+            "Waypost does not support eventlet, which is being retired. Use gevent or threads "
+            "instead of eventlet."
+        )
+
+
+def has_greenlets() -> bool:
+    """Return True if gevent has patched this process."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and any(map(monkey.is_module_patched, ("threading", "socket")))
+
+
+def unpatched(module: str, name: str) -> Any:
+    """Return an attribute of a standard library module as it was before gevent patched it."""
+    if has_greenlets():
+        return sys.modules["gevent.monkey"].get_original(module, name)
+    return getattr(import_module(module), name)
+
+
+class Flag:
+    """A one-time event that any thread can set, and that threads and greenlets can wait for."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._lock = OsLock()
+        self._wakers: list[Callable[[], None]] = []
+
+    def set(self) -> None:
+        with self._lock:
+            self.is_set = True
+            while self._wakers:
+                self._wakers.pop()()
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Wait until the flag is set. Return False if the timeout expires first."""
+        if self.is_set:
+            return True
+        with ExitStack() as stack:
+            wake, block = _greenlet_waiter(stack) or _thread_waiter()
+            with self._lock:
+                self._wakers.append(wake)
+            try:
+                if not self.is_set:
+                    block(timeout_s)
+            finally:
+                with self._lock:
+                    if wake in self._wakers:
+                        self._wakers.remove(wake)
+        return self.is_set
+
+
+_Waiter = tuple[Callable[[], None], Callable[[float | None], object]]
+"""A thread-safe function that ends a wait, and the function that waits with a timeout."""
+
+
+def _thread_waiter() -> _Waiter:
+    lock = unpatched("_thread", "allocate_lock")()
+    lock.acquire()
+    return lock.release, lambda timeout_s: lock.acquire(
+        True, -1 if timeout_s is None else timeout_s
+    )
+
+
+def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
+    if not has_greenlets():
+        return None
+    gevent = sys.modules["gevent"]
+    hub = gevent.get_hub()
+    if gevent.getcurrent() is hub:  # Signal handlers run in the hub, which cannot yield.
+        return None
+    # An async watcher is gevent's only way to wake a hub from another thread.
+    event, watcher = import_module("gevent.event").Event(), stack.enter_context(hub.loop.async_())
+    watcher.start(event.set)
+    stack.callback(watcher.stop)
+    return watcher.send, event.wait
+
+
+def start_thread(target: Callable[[], object], name: str) -> Flag:
+    """Run a function on a new daemon thread, and return a flag that is set when it has ended."""
+    has_ended = Flag()
+
+    def run() -> None:
+        try:
+            target()
+        finally:
+            has_ended.set()
+            if has_greenlets():  # Patched sockets create a hub, which holds file descriptors.
+                sys.modules["gevent"].get_hub().destroy()
+
+    # Gevent cannot fully patch a process in which the threading module knows of a second thread.
+    if "gevent" in sys.modules:
+        unpatched("_thread", "start_new_thread")(run, ())
+    else:
+        threading.Thread(target=run, name=name, daemon=True).start()
+    return has_ended
+
+
+def run_in_thread(target: Callable[[], object], name: str) -> asyncio.Future[None]:
+    """Run a function on a new daemon thread, and return a future of the running event loop."""
+    future: Future[None] = Future()
+    future.set_running_or_notify_cancel()
+    wrapped = asyncio.wrap_future(future)
+
+    def run() -> None:
+        try:
+            target()
+        finally:
+            future.set_result(None)
+
+    start_thread(run, name)
+    return wrapped
