@@ -14,7 +14,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-apis
-.PHONY: test test-processes test-clients test-apis test-deploy test-floors prove bench wheels format clean
+.PHONY: test test-processes test-clients test-apis test-deploy test-floors matrix prove bench wheels format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## List the targets
@@ -34,6 +34,10 @@ $(VENV)/.package: $(VENV)/.made pyproject.toml setup.py $(wildcard src/waypost/_
 $(VENV)/.demo: $(VENV)/.made pyproject.toml
 	$(BIN)/python -m pip install --quiet --editable '.[nacos,xds]' --group demo
 	@touch $(VENV)/.package $@
+
+$(VENV)/.adapters: $(VENV)/.made pyproject.toml
+	$(BIN)/python -m pip install --quiet --editable '.[server]' --group adapters grpcio pytest
+	@touch $@
 
 $(STAMP): $(VENV)/.package
 	$(BIN)/python -m pip install --quiet --group dev
@@ -67,6 +71,11 @@ test-apis: $(STAMP)  ## Test one third-party client per API (the subset that CI 
 test-deploy: WORKERS = 3
 test-deploy: $(STAMP)  ## Test the servers in docs/deploy.md, the files in deploy/ and the console
 	$(PYTEST) $(LIGHT) tests/system/deploy tests/system/console
+
+matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
+matrix:  ## Run the whole support matrix, and update docs/support.md (PYTHON=python3)
+	$(MAKE) VENV=$(MATRIX_VENV) $(MATRIX_VENV)/.adapters
+	$(MATRIX_VENV)/bin/python -m tests.system.deploy.matrix --record $(ONLY)
 
 test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
 	$(BIN)/python -m tests.floors

@@ -48,10 +48,10 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
 def guard_environment(*python_path: Path) -> dict[str, str]:
     """Return the variables that guard a subprocess with a custom environment or import path."""
     # Keep the inherited path, or the subprocess could import a different copy of Waypost.
-    paths = [*map(str, (Path(__file__).parent, *python_path)), os.environ["PYTHONPATH"]]
+    paths = [*map(str, (Path(__file__).parent, *python_path)), os.environ.get("PYTHONPATH")]
     names = (guard.LOG_VARIABLE, guard.NAMESPACE_VARIABLE)
     return {name: os.environ.get(name, "") for name in names} | {
-        "PYTHONPATH": os.pathsep.join(paths)
+        "PYTHONPATH": os.pathsep.join(filter(None, paths))
     }
 
 

@@ -12,49 +12,93 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 from benchmarks.servers import free_ports
 
 import waypost
 from tests.integrations.replicas import until
 from tests.network_guard.plugin import guard_environment
+from tests.system.processes.namespaces import Network
+from waypost.integrations.celery import DISCARD_PORT
 
 PAGE = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
 FILES = dict(re.findall(r"^```\w+ title=(\S+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 COMMANDS = {name: line for line, name in re.findall(r"^([a-z].*?) {3,}# (.*)$", PAGE, re.MULTILINE)}
 PROGRAMS = Path(sys.executable).parent
+START_TIMEOUT_S = 90
+"""Several servers that start at once on an overloaded machine can need this long."""
 
 
 class Fleet:
-    def __init__(self, folder: Path, command: str, count: int) -> None:
-        self.folder, self._command = folder, command
+    """A registry and the replicas of "orders". Each process is identified by its port.
+
+    Without a network, all processes use the loopback interface and the registry is open. With a
+    network, each replica has its own machine, and a secured registry shares the first machine.
+    """
+
+    def __init__(self, folder: Path, command: str, count: int, network: Network | None) -> None:
+        self.folder, self._command, self._network = folder, command, network
         self.registry_port, self._http_port, *self.ports = free_ports(2 + count)
-        self.url = f"http://127.0.0.1:{self._http_port}"
-        self.address = f"127.0.0.1:{self.registry_port}"
+        machines = list(network.hosts) if network else [""] * count
+        self._machines = dict(zip(self.ports, machines, strict=True))
+        self._machines[self.registry_port] = machines[0]
+        self.url = f"http://{self.host_of(self.registry_port)}:{self._http_port}"
+        self.address = f"{self.host_of(self.registry_port)}:{self.registry_port}"
+        """The connection string for consumers."""
+        self.environment = {"WAYPOST": self.address}
+        """Additional environment variables for the replicas."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.client: waypost.Registry
         for name, content in FILES.items():
             (folder / name).write_text(content)
 
+    def host_of(self, port: int) -> str:
+        return self._network.hosts[self._machines[port]] if self._network else "127.0.0.1"
+
     def spawn(self, port: int) -> None:
-        command = self._command.replace("8000", str(port))
         if port == self.registry_port:
-            command = f"waypost serve --data-dir data --port {port} --dns-port 0"
-            command += f" --http-port {self._http_port}"
-        environment = {"WAYPOST": self.address, "PORT": str(port), "HOME": str(self.folder)}
-        environment |= {
-            "PATH": f"{PROGRAMS}:{os.defpath}",
-            **guard_environment(Path(__file__).parent),
-        }
+            command = f"waypost serve --data-dir data --host {self.host_of(port)} --port {port}"
+            command += f" --dns-port 0 --http-port {self._http_port}"
+            environment = {}
+        else:
+            command, environment = self._command.replace("8000", str(port)), self.environment
         with (self.folder / "log").open("a") as log:
-            self.processes[port] = subprocess.Popen(
-                shlex.split(command),
-                cwd=self.folder,
-                env=environment,
-                stdout=subprocess.DEVNULL,
-                stderr=log,
-                start_new_session=True,
-            )
+            self.processes[port] = self._popen(port, command, environment, stdout=log, stderr=log)
+
+    def _popen(
+        self, port: int, command: str, environment: dict[str, str], **streams: Any
+    ) -> subprocess.Popen[bytes]:
+        defaults = {"PORT": str(port), "HOME": str(self.folder), "PATH": f"{PROGRAMS}:{os.defpath}"}
+        machine = self._network.at(self._machines[port]) if self._network else []
+        return subprocess.Popen(
+            [*machine, *shlex.split(command)],
+            cwd=self.folder,
+            env=defaults | guard_environment(Path(__file__).parent) | environment,
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+            **streams,
+        )
+
+    async def start_registry(self) -> None:
+        """Start the registry. If it is secured, create tokens for the replicas and consumers."""
+        self.spawn(self.registry_port)
+        if self._network:
+            await until(lambda: '"event": "ready"' in self.log, START_TIMEOUT_S)
+            self.environment["WAYPOST"] = self._allow("orders")
+            self.address = self._allow("checkout")
+
+    def _allow(self, name: str) -> str:
+        command = f"waypost allow {name} --data-dir data"
+        process = self._popen(self.registry_port, command, {}, stdout=subprocess.PIPE)
+        output, _ = process.communicate()
+        assert process.returncode == 0
+        return output.decode().strip()
+
+    @property
+    def log(self) -> str:
+        """The output of all processes."""
+        return (self.folder / "log").read_text(errors="replace")
 
     @property
     def records(self) -> tuple[waypost.Record, ...]:
@@ -62,16 +106,19 @@ class Fleet:
 
     @property
     def serving(self) -> list[int]:
+        """The ports of the healthy replicas. A Celery worker is identified by its host instead."""
+        ports = {(self.host_of(port), DISCARD_PORT): port for port in reversed(self.ports)}
         return [
-            each.instance.port
+            ports.get((each.instance.host, each.instance.port), each.instance.port)
             for each in self.records
             if each.health == "passing" and not each.suspect
         ]
 
-    async def start(self, port: int) -> None:
-        await until(lambda: port not in self.serving)
-        self.spawn(port)
-        await until(lambda: port in self.serving)
+    async def start(self, *ports: int) -> None:
+        await until(lambda: set(ports).isdisjoint(self.serving))
+        for port in ports:
+            self.spawn(port)
+        await until(lambda: set(ports).issubset(self.serving), START_TIMEOUT_S)
 
     async def stop(self, port: int) -> None:
         self.processes[port].terminate()
@@ -91,18 +138,26 @@ class Fleet:
 
 
 @asynccontextmanager
-async def fleet(command: str, count: int = 3) -> AsyncIterator[Fleet]:
+async def empty_fleet(
+    command: str, count: int, network: Network | None = None
+) -> AsyncIterator[Fleet]:
+    """Start only the registry. Print the log after a failure, and kill all processes at the end."""
     with tempfile.TemporaryDirectory() as folder:
-        made = Fleet(Path(folder), command, count)
+        made = Fleet(Path(folder), command, count, network)
         try:
-            for port in (made.registry_port, *made.ports):
-                made.spawn(port)
+            await made.start_registry()
             async with waypost.connect(made.address, cache_dir=None) as made.client:
-                await until(lambda: len(made.serving) == count, 90)
                 yield made
         except (Exception, asyncio.CancelledError):
-            print(*made.records, (made.folder / "log").read_text()[-3_000:], file=sys.stderr)
+            print(made.log[-6_000:], file=sys.stderr)
             raise
         finally:
             for port in made.processes:
                 made.kill(port)
+
+
+@asynccontextmanager
+async def fleet(command: str, count: int = 3) -> AsyncIterator[Fleet]:
+    async with empty_fleet(command, count) as made:
+        await made.start(*made.ports)
+        yield made

@@ -16,7 +16,7 @@ import waypost
 from tests.integrations.callers import caller
 from tests.integrations.replicas import certified, until
 from tests.system.deploy.fleet import COMMANDS, FILES, PROGRAMS, fleet
-from tests.system.deploy.trials import SERVERS, restarts_and_faults, traffic
+from tests.system.deploy.trials import restarts_and_faults, traffic
 
 UNIT = FILES["orders.service"].replace("/srv/orders/.venv/bin", str(PROGRAMS))
 STARTS = {
@@ -28,13 +28,11 @@ STARTS = {
 }
 
 
-@pytest.mark.parametrize("server", SERVERS)
-async def test_no_call_fails_in_a_rolling_restart_and_no_idempotent_one_by_a_fault(
-    server: str,
-) -> None:
+@pytest.mark.parametrize("server", ["gunicorn", "grpc.aio"])
+async def test_no_idempotent_call_fails_when_a_replica_or_the_registry_fails(server: str) -> None:
     # The trials' default rate needs a whole core. On a shared core, calls would queue until they
-    # time out, regardless of the restarts.
-    await restarts_and_faults(server, 3, fault_s=1.3, away_s=0.3, per_s=50)
+    # time out, regardless of the faults.
+    await restarts_and_faults(server, 0, fault_s=1.3, away_s=0.3, per_s=50)
 
 
 @pytest.mark.parametrize("where", STARTS)

@@ -18,7 +18,8 @@ from tests.integrations.callers import CALLERS, Call, Response, caller
 from tests.integrations.replicas import until
 from tests.system.deploy.fleet import COMMANDS, Fleet, fleet
 
-SERVERS = [name for name in COMMANDS if name != "Celery"]
+SERVERS = ("uvicorn", "granian", "gunicorn", "hypercorn", "grpc.aio")
+GRPC_CALLERS = ("grpc", "grpc.aio")
 MCP_SERVER = "uvicorn shop.tools:app --port 8000"
 
 
@@ -59,6 +60,9 @@ async def traffic(there: Fleet, names: tuple[str, ...], per_s: float) -> AsyncIt
     async with AsyncExitStack() as stack:
         calls: dict[str, Call] = {}
         for name in names:  # each has a client of its own, and so must learn of each fault itself
+            if name == "celery":
+                calls[name] = await stack.enter_async_context(_task_sender(there))
+                continue
             client = await stack.enter_async_context(waypost.connect(there.address, cache_dir=None))
             balancer = waypost.Balancer(client, idempotent=["/shop/GET"])
             make = _grpc_caller if "grpc" in name else caller
@@ -89,10 +93,26 @@ async def _grpc_caller(name: str, balancer: waypost.Balancer) -> AsyncIterator[C
             yield call
 
 
+@asynccontextmanager
+async def _task_sender(there: Fleet) -> AsyncIterator[Call]:
+    from celery import Celery
+
+    async def call(*_: object) -> Response:
+        order = f"task-{next(numbers)}"
+        await asyncio.to_thread(app.send_task, "buy", [order])
+        await until(lambda: f"{order}\n" in posts.read_text())
+        return Response(200, order)
+
+    numbers = itertools.count()
+    (posts := there.folder / "posts").touch()
+    with Celery(broker=there.environment["CELERY_BROKER_URL"]) as app:
+        yield call
+
+
 async def restarts_and_faults(
     server: str, restarts: int, fault_s: float, away_s: float, per_s: float = 200
 ) -> str:
-    names = ("grpc", "grpc.aio") if server == "grpc.aio" else CALLERS
+    names = GRPC_CALLERS if server == "grpc.aio" else CALLERS
     async with fleet(COMMANDS[server]) as there:
         began = time.monotonic()
         async with traffic(there, names, per_s) as calls:

@@ -1,9 +1,10 @@
-"""The example app of docs/deploy.md. It records each POST, and fails while a flag file exists."""
+"""The example app of docs/deploy.md. It records requests, and fails while a flag file exists."""
 
 import os
 
 
 def status_for(body: bytes) -> int:
+    open(f"served-{os.environ['PORT']}", "w").close()
     if body:
         with open("posts", "ab") as posts:
             posts.write(body + b"\n")

@@ -1,0 +1,72 @@
+"""The rows of the support matrix, which ``matrix.py`` runs and publishes in docs/support.md.
+
+To add a row:
+
+1. Put the application in ``shop/``. It serves GET and POST on ``/``, and returns the status from
+   ``shop.status_for(body)``.
+2. Show the file with the hook in docs/deploy.md, in a code block with ``title=FILE``. Rows run in a
+   directory that contains these files. A command on that page that ends with ``# NAME`` is
+   available as ``COMMANDS[NAME]``.
+3. Add a ``Row`` whose command listens on 0.0.0.0:8000.
+4. Run the row with ``python -m tests.system.deploy.matrix NAME``.
+5. Update docs/support.md with ``python -m tests.system.deploy.support_page``.
+"""
+
+from typing import NamedTuple
+
+from tests.integrations.callers import CALLERS
+from tests.system.deploy.fleet import COMMANDS
+from tests.system.deploy.trials import GRPC_CALLERS
+
+
+class Row(NamedTuple):
+    framework: str
+    server: str
+    worker: str
+    command: str
+    clients: tuple[str, ...] = CALLERS
+    refusal: str = ""
+    """If set, the server must exit with an error, and its output must contain this text."""
+
+    @property
+    def name(self) -> str:
+        """The name for the command line and for test ids, such as "flask-gunicorn-sync"."""
+        return "-".join(f"{self.framework} {self.server} {self.worker}".lower().split())
+
+
+TASKS = ("celery",)
+_UVICORN = "uvicorn asgi:app --host 0.0.0.0 --port 8000"
+_GUNICORN = "gunicorn shop.wsgi:app --bind 0.0.0.0:8000"
+
+ROWS = [
+    # ASGI
+    Row("Starlette", "uvicorn", "single process", _UVICORN),
+    Row("Starlette", "uvicorn", "2 workers", COMMANDS["uvicorn"]),
+    Row("Starlette", "granian", "2 workers", COMMANDS["granian"]),
+    Row("Starlette", "hypercorn", "asyncio", COMMANDS["hypercorn"]),
+    Row("Starlette", "hypercorn", "uvloop", "hypercorn asgi:app --bind 0.0.0.0:8000 -k uvloop"),
+    Row("Starlette", "hypercorn", "single process", "hypercorn asgi:app --bind 0.0.0.0:8000 -w 0"),
+    Row("Starlette", "gunicorn", "asgi", COMMANDS["gunicorn with ASGI"]),
+    Row(
+        "Starlette",
+        "gunicorn",
+        "uvicorn",
+        "gunicorn shop.asgi:app --bind 0.0.0.0:8000 -k uvicorn.workers.UvicornWorker",
+    ),
+    # WSGI
+    Row("Flask", "gunicorn", "sync", COMMANDS["gunicorn"]),
+    Row("Flask", "gunicorn", "gthread", f"{_GUNICORN} -k gthread --threads 4"),
+    Row("Flask", "granian", "threads", COMMANDS["granian with WSGI"]),
+    Row("Flask", "hypercorn", "threads", COMMANDS["hypercorn with WSGI"]),
+    # gRPC
+    Row("gRPC", "grpc.aio", "asyncio", COMMANDS["grpc.aio"], GRPC_CALLERS),
+    # Task queues
+    Row("Celery", "celery", "prefork", COMMANDS["Celery"], TASKS),
+    # Applications without a hook
+    Row(
+        "Starlette",
+        "uvicorn",
+        "no hook",
+        f"waypost register orders --port 8000 -- {_UVICORN.replace('asgi', 'shop.asgi')}",
+    ),
+]
