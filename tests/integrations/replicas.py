@@ -65,7 +65,7 @@ class Replicas:
             writer.write(b"1\r\nb\r\n0\r\n\r\n")
             return
         await asyncio.sleep({"hangs": 60, "slow": 0.4}.get(fault, 0))
-        status = f"{fault} Told" if fault.isdigit() else "200 OK"
+        status = f"{fault} Told" if fault[:3].isdigit() else "200 OK"
         if "/" in fault:
             status = f"302 Found\r\nLocation: {fault}\r\nSet-Cookie: seen=1; Path=/"
         writer.write(f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n".encode())

@@ -195,3 +195,17 @@ async def test_async_connect_timeout_allows_for_a_name_lookup(
                 assert (await client.get(URL)).status_code == 200
 
     assert len(reports[0].attempts) == 1
+
+
+async def test_aiohttp_raises_its_own_error_and_the_next_call_is_unaffected() -> None:
+    import aiohttp
+
+    async with replicas(*["closes"] * 3) as there, caller("aiohttp", there.balancer()) as call:
+        with pytest.raises(aiohttp.ServerDisconnectedError):
+            await call("GET", URL, None, {"Idempotency-Key": "1"})
+        there.faults += ["closes"] * 3
+        with pytest.raises(aiohttp.ServerDisconnectedError):
+            await call("POST", URL, None, {"Idempotency-Key": "1"})
+
+        assert (await call("POST", URL)).status == 200
+        assert len(there.requests) == 7

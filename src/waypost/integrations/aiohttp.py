@@ -9,8 +9,10 @@ Example::
 import asyncio
 import copy
 import sys
+from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
+from typing import Final
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
@@ -30,6 +32,15 @@ from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 
 __all__ = ["balanced"]
+
+_failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
+    "failed", default=None
+)
+"""The task's last request and its error, if its connection broke on several attempts.
+
+aiohttp repeats an idempotent request after such an error, which would repeat all of the attempts.
+The middleware raises the error again instead.
+"""
 
 
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
@@ -54,19 +65,18 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         route = await router.find_async(host, url.port, url.scheme)
         if route is None:
             return await handler(request)
+        if (failed := _failed.get()) is not None:
+            _failed.set(None)
+            # aiohttp's retry is a new request object with the same timer.
+            if request is not failed[0] and request._timer is failed[0]._timer:  # pyright: ignore[reportPrivateUsage]
+                raise failed[1]
+        call = _AiohttpCall(router, route, request, handler)
         try:
-            return await _AiohttpCall(router, route, request, handler).run()
+            return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-            if (
-                isinstance(error, aiohttp.ClientConnectorError)
-                or request.method not in IDEMPOTENT_METHODS
-            ):
-                raise
-            # Raise a different exception type. If the original exception propagated, aiohttp would
-            # retry the idempotent request itself and repeat all of the attempts.
-            raise aiohttp.ClientConnectionError(
-                f"The connection to {host} failed: {error}"
-            ) from error
+            if call.is_idempotent and len(call.tried) > 1:
+                _failed.set((request, error))
+            raise
 
     return middleware
 

@@ -8,12 +8,14 @@ Example::
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, TypedDict, Unpack
 from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
-from urllib3 import Retry
+from urllib3 import Retry, exceptions
+from urllib3.connection import HTTPConnection
 
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
@@ -21,6 +23,7 @@ from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
+from waypost.integrations._outbound.urllib3_retry import run_with_retry
 from waypost.model import Instance
 
 __all__ = ["Adapter", "AdapterOptions"]
@@ -32,8 +35,8 @@ class AdapterOptions(TypedDict, total=False):
     Attributes:
         pool_connections: The number of connection pools to cache for hosts that are not services.
         pool_maxsize: The maximum number of connections to keep for each host or instance.
-        max_retries: The retries for hosts that are not services. The balancer controls retries for
-            services.
+        max_retries: The retries for failed requests. For a service, each retry repeats a whole
+            balanced call, including its attempts on other instances.
         pool_block: Whether to wait for a free connection when a pool is full.
     """
 
@@ -110,10 +113,13 @@ class Adapter(HTTPAdapter):
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         has_own_host = "Host" in request.headers
         request.headers.setdefault("Host", host_header(host, port, url.scheme))
+        new_call = partial(
+            _RequestsCall, self._router, self._pools, route, request, url.path, options
+        )
         try:
-            response = _RequestsCall(
-                self._router, self._pools, route, request, url.path, options
-            ).run()
+            response = run_with_retry(
+                new_call, self.max_retries, request.method or "", url.path, request.body
+            )
         finally:
             if not has_own_host:  # Don't let a redirect carry this header to another host.
                 del request.headers["Host"]
@@ -184,5 +190,17 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         )
         return super().cause(wrapped) if isinstance(wrapped, Exception) else error
 
+    def is_seen_by_retry(self, error: Exception) -> bool:
+        # requests reads the body after its retries. Errors from that read have no request.
+        return getattr(error, "request", None) is not None
+
+    def exhausted(self, error: exceptions.MaxRetryError, last: Exception | None) -> Exception:
+        kind: Any = requests.exceptions.RetryError if last is None else type(last)
+        if isinstance(last, requests.ReadTimeout):
+            kind = requests.ConnectionError
+        final: Exception = kind(error, request=self._request)
+        return final
+
     def no_instance(self, why: str) -> Exception:
-        return requests.ConnectionError(why, request=self._request)
+        cause = exceptions.NewConnectionError(HTTPConnection(self.route.service.name), why)
+        return requests.ConnectionError(cause, request=self._request)

@@ -8,6 +8,7 @@ Example::
 
 import ssl
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypedDict, Unpack
 
 import urllib3
@@ -22,6 +23,7 @@ from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
+from waypost.integrations._outbound.urllib3_retry import run_with_retry
 
 __all__ = ["PoolManager", "PoolManagerOptions"]
 
@@ -35,7 +37,7 @@ class PoolManagerOptions(TypedDict, total=False):
 
     Attributes:
         timeout: The timeout for each attempt.
-        retries: Controls only redirects, because the balancer controls retries.
+        retries: Repeats a whole balanced call, including its attempts on other instances.
         maxsize: The maximum number of connections to keep for each instance.
         server_hostname: The name to verify certificates against. Defaults to the service name.
     """
@@ -68,9 +70,9 @@ class PoolManagerOptions(TypedDict, total=False):
 class PoolManager(urllib3.PoolManager):
     """A ``urllib3.PoolManager`` that balances requests over the instances of a service.
 
-    Requests to other hosts are sent as usual. For services, ``retries`` only controls redirects,
-    and the balancer controls all other retries. An unreachable service raises ``MaxRetryError``, or
-    the underlying error if ``retries`` is False.
+    Requests to other hosts are sent as usual. For services, ``retries`` applies after the
+    balancer's own attempts. An unreachable service raises ``MaxRetryError``, or the underlying
+    error if ``retries`` is False.
     """
 
     def __init__(
@@ -162,21 +164,9 @@ class _ServicePool(HTTPConnectionPool):
                 urllib3.HTTPHeaderDict(headers) if headers else dict[str, str]()
             )
             headers["Host"] = host_header(self.host, self.port, self.scheme)
-        call = _PoolCall(
-            self, method, url, options.pop("timeout", defaults.get("timeout")), options
-        )
-        try:
-            response = call.run()
-        except exceptions.HTTPError as error:
-            outcome = call.classify(error)
-            was_retried = outcome == "failed_before_sending" or (
-                outcome != "client_error" and call.is_idempotent
-            )
-            if retries.total is False or not was_retried:
-                raise
-            raise exceptions.MaxRetryError(self, url, error) from error
-        response.retries = retries
-        return response
+        timeout = options.pop("timeout", defaults.get("timeout"))
+        new_call = partial(_PoolCall, self, method, url, timeout, options)
+        return run_with_retry(new_call, retries, method, url, options.get("body"))
 
 
 class _PoolCall(Urllib3Call[BaseHTTPResponse]):

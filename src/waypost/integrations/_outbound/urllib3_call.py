@@ -51,6 +51,17 @@ class Urllib3Call(SyncCall[_R]):
         """Return the urllib3 error behind the library's exception."""
         return (error.reason or error) if isinstance(error, exceptions.MaxRetryError) else error
 
+    def is_seen_by_retry(self, error: Exception) -> bool:  # noqa: ARG002
+        """Return True if the library would pass this error to the user's ``Retry``."""
+        return True
+
+    def exhausted(self, error: exceptions.MaxRetryError, last: Exception | None) -> Exception:  # noqa: ARG002
+        """Return the library's exception for an exhausted ``Retry``.
+
+        ``last`` is the exception of the last call, or None if that call returned a response.
+        """
+        return error
+
     def classify(self, error: Exception) -> Outcome:
         error = self.cause(error)
         if isinstance(error, exceptions.ConnectTimeoutError):  # This includes refused connections.
