@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from grpc import StatusCode
 
 import waypost
+import waypost.testing
 from tests.integrations.replicas import Replicas, certified, replicas, until
 
 KINDS = pytest.mark.parametrize("kind", ["blocking", "aio"])
@@ -170,7 +172,7 @@ def test_the_binary_trailer_is_an_orca_load_report() -> None:
     for outcome in ("success", "success", "failed_after_sending"):
         load._meter.begin()
         load._meter.end(outcome)
-    report = OrcaLoadReport.FromString(dict(load._orca())["endpoint-load-metrics-bin"])
+    report = OrcaLoadReport.FromString(dict(load._meter._orca())["endpoint-load-metrics-bin"])
 
     assert report.rps_fractional == pytest.approx(3 * report.eps)
     assert report.eps > 0
@@ -199,3 +201,36 @@ async def test_a_blocking_call_leaves_a_hung_or_dead_host_and_a_dropped_stream_e
                 ),
                 5,
             )
+
+
+async def test_synchronous_server_is_registered_and_measured_until_it_stops() -> None:
+    def respond(request: bytes, context: grpc.ServicerContext) -> bytes:
+        return request or context.abort(StatusCode.UNAVAILABLE, "empty")
+
+    methods = {"Get": grpc.unary_unary_rpc_method_handler(respond)}
+    load = waypost.grpc.LoadInterceptor()
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(
+            threads, [grpc.method_handlers_generic_handler("t.T", methods)], [load]
+        )
+        port = server.add_insecure_port("127.0.0.1:0")
+        async with (
+            waypost.testing.registry() as registry,
+            waypost.connect(registry.address) as client,
+            grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
+        ):
+            options: dict[str, Any] = {"port": port, "load": load, "registry": registry.address}
+            serving = asyncio.create_task(
+                asyncio.to_thread(waypost.grpc.serve, server, "orders", **options)
+            )
+            try:
+                await until(lambda: client.service("orders").instances)
+                get: Any = channel.unary_unary("/t.T/Get")
+                assert "endpoint-load-metrics" in await get(b"x").trailing_metadata()
+                assert await get(b"").code() == StatusCode.UNAVAILABLE
+            finally:
+                server.stop(0)
+                await serving
+
+            assert (load._meter.completed, load._meter.failed) == (1, 1)
+            await until(lambda: not client.service("orders").instances)

@@ -69,6 +69,11 @@ LINGER_S: Final = 0.5
 
 The delay lets the server handle requests that were already in transit.
 """
+FINISH_S: Final = 20.0
+"""How long running requests may take to finish if the server would cancel them at shutdown.
+
+Together with the drain, this fits into the 30 seconds that Kubernetes allows by default.
+"""
 SEARCH_S: Final = 30.0
 """How long to search for the server's port before logging a warning.
 

@@ -3,29 +3,14 @@
 import asyncio
 import inspect
 import signal
-import struct
 from contextlib import suppress
-from time import monotonic, process_time
-from typing import Any, Final, Unpack
+from typing import Any, Unpack
 
 import grpc
 
-from waypost.balance.outcome import Outcome, outcome_of_grpc_code
-from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.server_registration import ServerRegistration
+from waypost.integrations._inbound.server_registration import FINISH_S, ServerRegistration
 from waypost.integrations._options import ServeOptions
-
-ORCA_KEY: Final = "endpoint-load-metrics"
-"""The name of the gRPC trailer that carries an ORCA load report in text format.
-
-gRPC's built-in balancers read the binary ("-bin") trailer. The text trailer is sent as well,
-because Python clients cannot access the binary trailer.
-"""
-_ORCA: Final = struct.Struct("<BdBdBd")
-"""The binary layout of an ``OrcaLoadReport`` protobuf message with fields 1, 6 and 7.
-
-Each field is encoded as a one-byte tag followed by a double.
-"""
+from waypost.integrations.grpc._call_meter import CallMeter
 
 
 async def serve(
@@ -34,7 +19,7 @@ async def serve(
     *,
     port: int,
     load: "LoadInterceptor | None" = None,
-    stop_grace: float = 20.0,
+    stop_grace: float = FINISH_S,
     **options: Unpack[ServeOptions],
 ) -> None:
     """Start and register a server, and run it until SIGTERM, SIGINT or cancellation.
@@ -86,9 +71,7 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(self) -> None:
-        self._meter = LoadMeter()
-        self._before = monotonic(), process_time(), 0, 0
-        self._trailers: tuple[tuple[str, str | bytes], ...] = ()
+        self._meter = CallMeter()
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         """Wrap the handler of a call so that the call is measured. gRPC calls this method.
@@ -105,33 +88,9 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
             return handler
 
         async def measured(request: Any, context: Any) -> Any:
-            self._meter.begin()
-            outcome: Outcome = "failed_after_sending"
-            try:
-                response = await handler.unary_unary(request, context)
-                outcome = "success"
-            except asyncio.CancelledError:  # The client has cancelled the call or disconnected.
-                outcome = "client_error"
-                raise
-            finally:
-                code = context.code()
-                is_set = isinstance(code, grpc.StatusCode)
-                self._meter.end(outcome_of_grpc_code(code.name) if is_set else outcome)
-            context.set_trailing_metadata((*context.trailing_metadata(), *self._orca()))
-            return response
+            with self._meter.measure(context):
+                return await handler.unary_unary(request, context)
 
         return grpc.unary_unary_rpc_method_handler(
             measured, handler.request_deserializer, handler.response_serializer
         )
-
-    def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
-        """Return the ORCA trailers, which are recomputed at most once per second."""
-        if not self._trailers or monotonic() - self._before[0] >= 1:
-            now = monotonic(), process_time(), self._meter.completed, self._meter.failed
-            seconds, *grown = (new - old for new, old in zip(now, self._before, strict=True))
-            cpu, responses, errors = (each / seconds for each in grown)
-            calls = responses + errors
-            text = f"TEXT cpu_utilization={cpu:.4f}, rps_fractional={calls:.2f}, eps={errors:.2f}"
-            packed = _ORCA.pack(0x09, cpu, 0x31, calls, 0x39, errors)
-            self._before, self._trailers = now, ((ORCA_KEY, text), (f"{ORCA_KEY}-bin", packed))
-        return self._trailers

@@ -1,0 +1,95 @@
+"""Registers a synchronous gRPC server and measures its load."""
+
+import functools
+import signal
+from contextlib import ExitStack, suppress
+from typing import Any, Unpack
+
+import grpc
+
+from waypost.integrations._inbound.server_registration import FINISH_S, LOOK_S, ServerRegistration
+from waypost.integrations._options import ServeOptions
+from waypost.integrations.grpc._call_meter import CallMeter
+
+
+def serve(
+    server: grpc.Server,
+    name: str,
+    *,
+    port: int,
+    load: "LoadInterceptor | None" = None,
+    stop_grace: float = FINISH_S,
+    **options: Unpack[ServeOptions],
+) -> None:
+    """Start and register a server, and block until SIGTERM, SIGINT or ``server.stop``.
+
+    After a signal, the instance is drained, and then the server is stopped.
+
+    Args:
+        server: The server, which must not have been started yet.
+        name: The service name.
+        port: The port that the server listens on, as returned by ``add_insecure_port`` or
+            ``add_secure_port``.
+        load: The server's ``LoadInterceptor``, if its load should be reported to the registry.
+        stop_grace: How long calls in progress may take to finish at shutdown, in seconds.
+        **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
+            ``Registry.register``, such as ``host`` and ``tags``. See ``ServeOptions``.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: ``server`` is a ``grpc.aio`` server, or an option is unknown.
+    """
+    if isinstance(server, grpc.aio.Server):
+        raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
+    meter = load._meter if load else None  # pyright: ignore[reportPrivateUsage]
+    registration = ServerRegistration(name, meter, {**options, "port": port})
+    received: list[int] = []
+    is_serving = True
+    server.start()
+    try:
+        with ExitStack() as handlers:
+            with suppress(ValueError):  # Only the main thread can handle signals.
+                for number in (signal.SIGTERM, signal.SIGINT):
+                    previous = signal.signal(number, lambda number, _: received.append(number))
+                    handlers.callback(signal.signal, number, previous)
+            registration.start()
+            while is_serving and not received:
+                is_serving = server.wait_for_termination(LOOK_S)  # True means that it timed out.
+    finally:
+        registration.stop(drain=is_serving)
+        server.stop(stop_grace).wait()
+
+
+class LoadInterceptor(grpc.ServerInterceptor):
+    """A server interceptor that measures unary calls.
+
+    Add it to the server's interceptors, and pass it to ``serve`` as ``load`` to report the load to
+    the registry. It also adds ORCA load reports to the response trailers, for gRPC and Envoy
+    balancers.
+    """
+
+    def __init__(self) -> None:
+        self._meter = CallMeter()
+
+    def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        """Wrap the handler of a call so that the call is measured. gRPC calls this method.
+
+        Args:
+            continuation: The function that looks up the next handler.
+            handler_call_details: The method name and metadata of the call.
+
+        Returns:
+            A measuring handler for a unary method, and otherwise the original handler.
+        """
+        handler = continuation(handler_call_details)
+        if handler is None or handler.unary_unary is None:
+            return handler
+
+        @functools.wraps(handler.unary_unary)  # gRPC reads options from attributes of the method.
+        def measured(request: Any, context: Any) -> Any:
+            with self._meter.measure(context):
+                return handler.unary_unary(request, context)
+
+        return grpc.unary_unary_rpc_method_handler(
+            measured, handler.request_deserializer, handler.response_serializer
+        )
