@@ -1,9 +1,11 @@
-"""Load balancing for aiohttp clients.
+"""Load balancing for aiohttp clients, and registration of aiohttp servers.
 
 Example::
 
     session = aiohttp.ClientSession(middlewares=[waypost.aiohttp.balanced()])
     await session.get("http://orders/items")
+
+    web.run_app(waypost.aiohttp.registered(app, "orders"))
 """
 
 import asyncio
@@ -12,7 +14,7 @@ import sys
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final, Unpack
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
@@ -20,6 +22,7 @@ from yarl import URL
 
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint, Outcome
+from waypost.integrations._options import HookOptions
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import (
     IDEMPOTENT_METHODS,
@@ -31,7 +34,48 @@ from waypost.integrations._outbound.balancer import (
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 
-__all__ = ["balanced"]
+if TYPE_CHECKING:
+    from aiohttp import web
+
+__all__ = ["HookOptions", "balanced", "registered"]
+
+
+def registered(
+    app: "web.Application", name: str, **options: Unpack[HookOptions]
+) -> "web.Application":
+    """Register an aiohttp application while its server is running.
+
+    The host and port are detected automatically, and all gunicorn workers share one instance. On
+    SIGTERM, the instance is drained before the server receives the signal.
+
+    Args:
+        app: The application, which must not have been started yet.
+        name: The service name.
+        **options: ``registry``, ``drain``, ``linger``, and the keyword arguments of
+            ``Registry.register``, such as ``port``, ``host`` and ``tags``. See ``HookOptions``.
+
+    Returns:
+        ``app``, with an additional middleware and handlers for startup and shutdown.
+
+    Raises:
+        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        TypeError: An option is unknown.
+    """
+    # Import the server's modules lazily, because most users of this module are clients.
+    from waypost.integrations._inbound.aiohttp_server import measure
+    from waypost.integrations._inbound.async_server import AsyncServer
+
+    server = AsyncServer(name, options)
+
+    async def started(app: "web.Application") -> None:
+        # aiohttp freezes the application after its last startup handler has succeeded.
+        server.start(is_ready=lambda: app.frozen)
+
+    measure(app, server.meter)
+    app.on_startup.append(started)
+    app.on_shutdown.insert(0, lambda _: server.stop())
+    return app
+
 
 _failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
     "failed", default=None

@@ -5,17 +5,14 @@ Example::
     app = waypost.asgi.registered(app, "orders")
 """
 
-import asyncio
-from typing import TypeVar, Unpack, cast
+import inspect
+import sys
+from contextlib import suppress
+from typing import Any, TypeVar, Unpack, cast
 
-from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound import first_request
+from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.measured_apps import MeasuredAsgi
-from waypost.integrations._inbound.own_address import AddressSearch
-from waypost.integrations._inbound.server_registration import (
-    ServerRegistration,
-    registered_by_master,
-)
-from waypost.integrations._inbound.stop_signal import StopSignal
 from waypost.integrations._options import HookOptions
 
 __all__ = ["HookOptions", "registered"]
@@ -24,11 +21,10 @@ _App = TypeVar("_App")
 
 
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
-    """Wrap an ASGI application so that it is registered while its server is running.
+    """Register an ASGI application while its server is running.
 
     The host and port are detected automatically, and all workers of a server share one instance. On
-    SIGTERM, the instance is drained before the server receives the signal. The server must have
-    lifespan events enabled, which is usually the default.
+    SIGTERM, the instance is drained before the server receives the signal.
 
     Args:
         app: The ASGI application.
@@ -37,30 +33,66 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
             ``Registry.register``, such as ``port``, ``host`` and ``tags``. See ``HookOptions``.
 
     Returns:
-        The application to serve. It forwards attribute access to ``app``.
+        The application to serve. An application object, such as a ``FastAPI`` instance, is modified
+        in place and returned. A function is wrapped.
 
     Raises:
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
-        TypeError: An option is unknown.
+        TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
-    meter = LoadMeter()
-    registration = ServerRegistration(name, meter, options)
-    stop_signal = StopSignal(lambda: registration.stop(drain=True))
-    stop_signal.hold_hypercorn()
+    _check_signature(app)
+    server = AsyncServer(name, options)
+    server.stop_signal.hold_hypercorn()
 
-    def started() -> None:
-        if name in registered_by_master:
-            return
-        loop = asyncio.get_running_loop()
+    def started_by_daphne() -> None:
+        server.cancels_requests = True
+        measured.start_without_lifespan()
 
-        def hold_once() -> None:
-            registration.on_look = lambda: None
-            loop.call_soon_threadsafe(stop_signal.hold)
+    base: Any = type(app)
+    is_object = inspect.iscoroutinefunction(base.__call__)
 
-        registration.on_look = hold_once
-        registration.start(AddressSearch(options.get("port")), program=loop, is_worker=True)
+    async def call_app(scope: Any, receive: Any, send: Any) -> None:
+        # Look the method up for each call, because tracing libraries may patch it later.
+        await base.__call__(app, scope, receive, send)
 
-    async def stopping() -> None:
-        await asyncio.to_thread(registration.stop, drain=False)
+    measured = MeasuredAsgi(call_app if is_object else app, server.meter, server.start, server.stop)
+    if "daphne.server" in sys.modules:
+        # Django projects may import Daphne under any server, but only Daphne runs the reactor.
+        sys.modules["twisted.internet.reactor"].callLater(0, started_by_daphne)
+    first_request.request_soon()
+    if not is_object:
+        return cast("_App", measured)
 
-    return cast("_App", MeasuredAsgi(app, meter, started, stopping))
+    async def call_measured(_: Any, scope: Any, receive: Any, send: Any) -> None:
+        await measured(scope, receive, send)
+
+    methods: dict[str, Any] = {"__call__": call_measured}
+    if "sanic" in sys.modules and isinstance(app, sys.modules["sanic"].Sanic):
+        from waypost.integrations._inbound.sanic_server import hook_sanic
+
+        methods["handle_request"] = hook_sanic(app, server)
+    _override(app, methods)
+    return app
+
+
+def _check_signature(app: Any) -> None:
+    try:
+        with suppress(ValueError):  # A compiled function may have no signature.
+            inspect.signature(app).bind("scope", "receive", "send")
+    except TypeError:
+        raise TypeError(
+            f"{app!r} is not an ASGI application. Pass the application itself instead of its "
+            "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
+        ) from None
+
+
+def _override(app: Any, methods: dict[str, Any]) -> None:
+    """Override methods of one object, by moving the object to a new subclass of its class.
+
+    Commands such as ``fastapi run`` reject a wrapper, and methods such as ``app.run()`` bypass it.
+    The frameworks' middleware lists are no alternative. Middleware that is added later would run
+    first and could reject the readiness probe, and some lists never receive lifespan events.
+    """
+    base: Any = type(app)
+    namespace = {"__slots__": (), "__module__": base.__module__, **methods}
+    object.__setattr__(app, "__class__", type(base)(base.__name__, (base,), namespace))

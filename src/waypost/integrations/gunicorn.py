@@ -85,6 +85,10 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             # requests, so there is no load to measure.
             if server.pid == os.getpid():
                 return app
+            if "aiohttp" in str(server.worker_class.__mro__):
+                from waypost.integrations._inbound.aiohttp_server import measured_factory
+
+                return measured_factory(app, meter, started)
             is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
             if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":
                 return MeasuredAsgi(app, meter, started)

@@ -35,6 +35,7 @@ class Row(NamedTuple):
 
 
 TASKS = ("celery",)
+_ADDRESS = "--host 0.0.0.0 --port 8000"
 _UVICORN = "uvicorn asgi:app --host 0.0.0.0 --port 8000"
 _GUNICORN = "gunicorn shop.wsgi:app --bind 0.0.0.0:8000"
 
@@ -53,6 +54,39 @@ ROWS = [
         "uvicorn",
         "gunicorn shop.asgi:app --bind 0.0.0.0:8000 -k uvicorn.workers.UvicornWorker",
     ),
+    Row("Starlette", "uvicorn", "no lifespan", f"{_UVICORN} --lifespan off --workers 2"),
+    Row("Starlette", "granian", "no lifespan", f"granian asgi:app {_ADDRESS} --interface asginl"),
+    Row("Starlette", "hypercorn", "trio", "hypercorn asgi:app --bind 0.0.0.0:8000 -k trio"),
+    Row("FastAPI", "fastapi run", "single process", COMMANDS["fastapi run"]),
+    Row("FastAPI", "fastapi run", "2 workers", f"{COMMANDS['fastapi run']} --workers 2"),
+    Row("FastAPI", "daphne", "single process", COMMANDS["daphne"]),
+    Row("Channels", "daphne", "single process", "daphne shop.with_channels:app -b 0.0.0.0 -p 8000"),
+    Row("Falcon", "uvicorn", "single process", f"uvicorn shop.with_falcon:app {_ADDRESS}"),
+    Row(
+        "Litestar",
+        "litestar run",
+        "single process",
+        f"litestar --app shop.with_litestar:app run {_ADDRESS}",
+    ),
+    Row("Quart", "quart run", "single process", f"quart --app shop.with_quart run {_ADDRESS}"),
+    Row("Quart", "app.run", "single process", "python -m shop.with_quart"),
+    Row("Sanic", "sanic", "2 workers", f"sanic shop.with_sanic:app {_ADDRESS} --workers 2"),
+    Row("Sanic", "app.run", "1 worker", "python -m shop.with_sanic"),
+    Row("Sanic", "uvicorn", "single process", f"uvicorn shop.with_sanic:app {_ADDRESS}"),
+    # aiohttp
+    Row("aiohttp", "run_app", "single process", COMMANDS["aiohttp"]),
+    Row(
+        "aiohttp",
+        "gunicorn",
+        "aiohttp",
+        "gunicorn shop.web:app --bind 0.0.0.0:8000 -k aiohttp.GunicornWebWorker",
+    ),
+    Row(
+        "aiohttp",
+        "gunicorn",
+        "aiohttp with app hook",
+        "gunicorn serve_aiohttp:app -c /dev/null -b 0.0.0.0:8000 -w 2 -k aiohttp.GunicornWebWorker",
+    ),
     # WSGI
     Row("Flask", "gunicorn", "sync", COMMANDS["gunicorn"]),
     Row("Flask", "gunicorn", "gthread", f"{_GUNICORN} -k gthread --threads 4"),
@@ -60,6 +94,7 @@ ROWS = [
     Row("Flask", "hypercorn", "threads", COMMANDS["hypercorn with WSGI"]),
     # gRPC
     Row("gRPC", "grpc.aio", "asyncio", COMMANDS["grpc.aio"], GRPC_CALLERS),
+    Row("gRPC", "grpc.server", "threads", COMMANDS["grpc.server"], GRPC_CALLERS),
     # Task queues
     Row("Celery", "celery", "prefork", COMMANDS["Celery"], TASKS),
     # Applications without a hook

@@ -16,7 +16,12 @@ from tests.system.deploy.rows import ROWS, TASKS, Row
 PAGE = Path(__file__).parents[3] / "docs/support.md"
 RESULTS = Path(__file__).with_name("results.json")
 """The latest run of each row, by Python version and row name."""
-_DISTRIBUTIONS = {"grpc": "grpcio", "grpc.aio": "grpcio", "uwsgi": "pyuwsgi"}
+_DISTRIBUTIONS = {
+    "grpc": "grpcio",
+    "grpc.aio": "grpcio",
+    "grpc.server": "grpcio",
+    "uwsgi": "pyuwsgi",
+}
 _TEMPLATE = """\
 # Support matrix
 

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
 from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
+from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, AddressSearch
 
 log = logging.getLogger("waypost.integrations")
 
@@ -93,6 +94,12 @@ class _MeasuredBody:
             close()
 
 
+def _is_from_server(scope: Any) -> bool:
+    """Return True if a request arrived on a socket of this process, and not from a test client."""
+    _, port = scope.get("server") or ("", None)
+    return AddressSearch(int(port or 0))() is not None
+
+
 class MeasuredAsgi(_MeasuredApp):
     def __init__(
         self, app: Any, meter: LoadMeter, started: Callable[[], None], stopping: Step | None = None
@@ -100,16 +107,29 @@ class MeasuredAsgi(_MeasuredApp):
         """Wrap an ASGI application.
 
         The ``started`` callback runs after the application has started up. The ``stopping``
-        callback runs before the application shuts down.
+        callback runs before the application shuts down. If the server does not use the lifespan
+        protocol, ``started`` runs before the first request, and ``stopping`` never runs.
         """
         super().__init__(app, meter)
         self._started, self._stopping = started, stopping
-        self._lacks_startup = True
+        self._has_server = self._lacks_startup = False
+
+    def start_without_lifespan(self) -> None:
+        """Run the ``started`` callback for a server that will send no lifespan events."""
+        if not self._has_server:
+            self._has_server = True
+            first_request.note_call()
+            self._started()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "lifespan":
+            self._has_server = self._lacks_startup = True
+            first_request.note_call()
             await self._lifespan(scope, receive, send)
-        elif scope["type"] != "http":
+            return
+        if not self._has_server and _is_from_server(scope):
+            self.start_without_lifespan()
+        if scope["type"] != "http":
             await self._app(scope, receive, send)
         elif scope["path"].endswith(PROBE_PATH):
             headers = [(PROBE_HEADER.encode(), b"1"), (b"content-length", b"0")]
@@ -122,8 +142,8 @@ class MeasuredAsgi(_MeasuredApp):
         if self._lacks_startup:
             self._lacks_startup = False
             log.warning(
-                "This server is not registered, because ASGI lifespan startup has not completed. "
-                "Enable lifespan events in the server."
+                "This server is not registered, because the application's startup failed. "
+                "Fix the error in its lifespan handler."
             )
         request = MeasuredRequest(self._meter)
 
@@ -183,7 +203,10 @@ class MeasuredAsgi(_MeasuredApp):
         try:
             await self._app(scope, receive_noted, send_noted)
         except Exception as error:
-            if seen and not isinstance(error, NotImplementedError):
+            # Starlette builds its middleware before it reads an event, so an error there would look
+            # like a lack of lifespan support.
+            lacks_middleware = getattr(scope.get("app"), "middleware_stack", True) is None
+            if lacks_middleware or (seen and not isinstance(error, NotImplementedError)):
                 raise
         for step in ("lifespan.startup", "lifespan.shutdown"):
             if f"{step}.failed" in seen:

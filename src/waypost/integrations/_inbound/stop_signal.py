@@ -74,7 +74,9 @@ class StopSignal:
         Hypercorn workers look up the patched function only after they have imported the
         application, so it is not too late to patch it here.
         """
-        module: Any = sys.modules.get("hypercorn.asyncio.run")
+        module: Any = sys.modules.get("hypercorn.trio.run") or sys.modules.get(
+            "hypercorn.asyncio.run"
+        )
         if not hasattr(module, "check_multiprocess_shutdown_event"):
             return
 

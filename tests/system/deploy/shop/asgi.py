@@ -1,6 +1,6 @@
-import asyncio
 import os
 
+import anyio
 from shop import status_for
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 async def respond(request: Request) -> Response:
     status = status_for(await request.body())
-    await asyncio.sleep(0.01 if status == 200 else 0)
+    await anyio.sleep(0.01 if status == 200 else 0)
     return Response(str(os.getpid()), status)
 
 

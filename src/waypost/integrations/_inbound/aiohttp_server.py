@@ -1,0 +1,66 @@
+"""Middleware that measures the load of an aiohttp server, and responds to readiness probes."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from aiohttp import web
+
+from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
+from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
+
+
+def measure(app: web.Application, meter: LoadMeter) -> None:
+    """Add the middleware in front of the application's own, which may require authentication."""
+    running: dict[int, MeasuredRequest] = {}  # by writer, which clones of a request share
+
+    @web.middleware
+    async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
+        if request.path == PROBE_PATH:
+            return web.Response(headers={PROBE_HEADER: "1"})
+        measured = running[id(request.writer)] = MeasuredRequest(meter)
+        try:
+            response: web.StreamResponse = await handler(request)
+            measured.outcome = outcome_of_status(response.status)
+        except web.HTTPException as error:
+            measured.outcome = outcome_of_status(error.status)
+            raise
+        except Exception:
+            # Writing to a client that has disconnected raises an exception too.
+            measured.end(has_failed=request.transport is not None)
+            raise
+        finally:
+            del running[id(request.writer)]
+            measured.end()
+        return response
+
+    async def prepared(request: web.Request, response: web.StreamResponse) -> None:
+        # A response that is prepared while its handler is running is a stream or a WebSocket.
+        if (measured := running.get(id(request.writer))) is not None:
+            measured.outcome = outcome_of_status(response.status)
+            measured.note_chunk()
+
+    app.middlewares.insert(0, middleware)
+    app.on_response_prepare.append(prepared)
+
+
+def measured_factory(
+    app: Any, meter: LoadMeter, started: Callable[[], None]
+) -> Callable[[], Awaitable[Any]]:
+    """Return a factory for aiohttp's gunicorn worker that calls ``started`` after the startup.
+
+    Like that worker, this function accepts an application, or a coroutine function that returns an
+    application or its runner.
+    """
+
+    async def on_startup(_: web.Application) -> None:
+        started()
+
+    async def create() -> Any:
+        created = app if isinstance(app, web.Application) else await app()
+        served: web.Application = created.app if isinstance(created, web.AppRunner) else created
+        measure(served, meter)
+        served.on_startup.append(on_startup)
+        return created
+
+    return create

@@ -1,0 +1,107 @@
+"""The part that the hooks for ASGI, Sanic and aiohttp share: a server on an event loop."""
+
+import asyncio
+import atexit
+import sys
+import traceback
+from collections.abc import Callable
+from time import monotonic, sleep
+from typing import Any, Final, cast
+
+from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.own_address import AddressSearch
+from waypost.integrations._inbound.server_registration import (
+    FINISH_S,
+    LOOK_S,
+    ServerRegistration,
+    registered_by_master,
+)
+from waypost.integrations._inbound.stop_signal import StopSignal
+from waypost.integrations._options import HookOptions
+
+_TEST_CLIENTS: Final = (
+    "aiohttp.test_utils",
+    "daphne.testing",
+    "litestar.testing",
+    "sanic_testing",
+    "starlette.testclient",
+)
+"""Modules that start an application for a test, in some cases on a real port."""
+
+
+class AsyncServer:
+    """Registers the server of one process between ``start`` and ``stop``.
+
+    Attributes:
+        cancels_requests: Whether the server cancels running requests when it receives SIGTERM. If
+            so, the signal is delayed until the requests have finished.
+    """
+
+    def __init__(self, name: str, options: HookOptions) -> None:
+        self.meter = LoadMeter()
+        self.registration = ServerRegistration(name, self.meter, options)
+        self.stop_signal = StopSignal(self._drain)
+        self.cancels_requests = False
+        self._port = options.get("port")
+
+    def start(
+        self, *, holds_signal: bool = True, is_ready: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Register the server once it responds. Call this method on the server's event loop.
+
+        Args:
+            holds_signal: Whether to drain the instance before the server receives SIGTERM.
+            is_ready: Returns False while the application is still starting.
+        """
+        registration, search = self.registration, AddressSearch(self._port)
+        if registration.name in registered_by_master or _is_started_by_test_client():
+            return
+        loop = _running_loop()
+
+        # Some servers install their signal handler only after the application has started.
+        def hold_once() -> None:
+            registration.on_look = lambda: None
+            loop.call_soon_threadsafe(self.stop_signal.hold)
+
+        if holds_signal:
+            registration.on_look = hold_once
+        registration.start(lambda: search() if is_ready() else None, program=loop, is_worker=True)
+        atexit.register(registration.stop, drain=False)  # Not every server reports its shutdown.
+
+    async def stop(self, *, drain: bool = False) -> None:
+        """End the registration. Pass ``drain=True`` only if the server still accepts requests."""
+        atexit.unregister(self.registration.stop)
+        is_trio = isinstance(_running_loop(), _TrioLoop)
+        in_thread = sys.modules["trio"].to_thread.run_sync if is_trio else asyncio.to_thread
+        await in_thread(lambda: self.registration.stop(drain=drain))
+
+    def _drain(self) -> None:
+        self.registration.stop(drain=True)
+        ends_s = monotonic() + FINISH_S
+        while self.cancels_requests and self.meter.has_requests and monotonic() < ends_s:
+            sleep(LOOK_S)
+
+
+def _is_started_by_test_client() -> bool:
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    return any(module.startswith(_TEST_CLIENTS) for module in modules)
+
+
+class _TrioLoop:
+    """Provides the running Trio loop with the two asyncio methods that other threads call."""
+
+    def __init__(self) -> None:
+        self._token: Any = sys.modules["trio"].lowlevel.current_trio_token()
+
+    def call_soon_threadsafe(self, callback: Callable[[], object]) -> None:
+        self._token.run_sync_soon(callback)
+
+    def is_closed(self) -> bool:
+        return False  # Trio cannot report this. The lifespan protocol ends the registration.
+
+
+def _running_loop() -> asyncio.AbstractEventLoop:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return cast("asyncio.AbstractEventLoop", _TrioLoop())

@@ -1,0 +1,51 @@
+"""Sends a first request to an ASGI server that runs without the lifespan protocol.
+
+Such a server does not call the application until a request arrives, and no consumer sends a request
+until the server is registered.
+"""
+
+import os
+import sys
+import threading
+from time import monotonic
+from typing import Final
+
+from waypost._client.os_threads import Flag, start_thread
+from waypost.integrations._inbound.own_address import AddressSearch
+from waypost.integrations._inbound.server_registration import LOOK_S, SEARCH_S
+
+_SERVER_MODULES: Final = ("uvicorn.lifespan.off", "granian.server", "gunicorn.workers.gasgi")
+"""A process that has imported none of these modules, such as a test, is never probed."""
+
+_may_probe = threading.Lock()
+"""The first hook acquires this lock and keeps it, so that a process has at most one thread."""
+_was_called = Flag()
+
+
+def request_soon() -> None:
+    """Probe this process's ports in the background until ``note_call`` is called."""
+    if not _may_probe.acquire(blocking=False):
+        return
+    if "gunicorn.arbiter" in sys.modules:
+        # With --preload, the master imports the application, but only the workers serve it.
+        os.register_at_fork(after_in_parent=note_call, after_in_child=_start)
+    _start()
+
+
+def note_call() -> None:
+    """Record that a server has called the application, so that no request is needed."""
+    _was_called.set()
+
+
+def _start() -> None:
+    global _was_called  # noqa: PLW0603  A forked worker must not share the state of its master.
+    _was_called = Flag()
+    start_thread(_probe, "waypost first request")
+
+
+def _probe() -> None:
+    # Keep probing after a response, because another worker may have sent that response.
+    search, slows_s = AddressSearch(None), monotonic() + SEARCH_S
+    while not _was_called.wait(LOOK_S if monotonic() < slows_s else 1.0):
+        if any(name in sys.modules for name in _SERVER_MODULES):
+            search()

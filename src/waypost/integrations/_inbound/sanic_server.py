@@ -1,0 +1,72 @@
+"""Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from sanic import HTTPResponse
+
+from waypost.balance.outcome import outcome_of_status
+from waypost.integrations._inbound.async_server import AsyncServer
+from waypost.integrations._inbound.load_meter import MeasuredRequest
+from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
+
+_ROUTE_NAME: Final = "waypost_ready"
+_FIRST: Final = 1_000_000
+"""A middleware priority that runs before the application's middleware, such as authentication."""
+_LAST: Final = -_FIRST
+"""A listener priority that runs after the application's listeners at startup.
+
+Sanic reverses the order at shutdown, so the drain precedes the application's cleanup.
+"""
+
+
+def hook_sanic(app: Any, server: AsyncServer) -> Callable[[Any, Any], Awaitable[None]]:
+    """Add listeners to a Sanic application, and return a replacement for its ``handle_request``.
+
+    Sanic's middleware and signals cannot measure load, because they miss cancelled requests and
+    the end of a stream.
+    """
+
+    async def started(app: Any) -> None:
+        if not app.asgi:
+            server.start(holds_signal=False)
+
+    async def stopping(app: Any) -> None:
+        if not app.asgi:
+            await server.stop(drain=True)  # Sanic closes its socket only after this listener.
+
+    running: dict[int, MeasuredRequest] = {}
+
+    def responding(request: Any, response: Any) -> None:
+        if not response.body and (measured := running.get(id(request))) is not None:
+            measured.outcome = outcome_of_status(response.status)
+            measured.note_chunk()  # The handler may stream the body.
+
+    app.on_response(responding)
+    if not any(route.name.endswith(_ROUTE_NAME) for route in app.router.routes):
+        app.add_route(_respond_to_probe, PROBE_PATH, name=_ROUTE_NAME)
+        app.on_request(_respond_to_probe, priority=_FIRST)
+    app.register_listener(started, "after_server_start", priority=_LAST)
+    app.register_listener(stopping, "before_server_stop", priority=_LAST)
+    base: Any = type(app)
+
+    async def handle_request(app: Any, request: Any) -> None:
+        if app.asgi or request.path == PROBE_PATH:
+            await base.handle_request(app, request)
+            return
+        measured = running[id(request)] = MeasuredRequest(server.meter)
+        try:
+            await base.handle_request(app, request)
+            if (response := request.stream.response) is not None:
+                measured.outcome = outcome_of_status(response.status)
+        finally:
+            del running[id(request)]
+            measured.end()
+
+    return handle_request
+
+
+def _respond_to_probe(request: Any) -> HTTPResponse | None:
+    if request.path != PROBE_PATH:
+        return None
+    return HTTPResponse(headers={PROBE_HEADER: "1"})

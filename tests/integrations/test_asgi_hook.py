@@ -1,0 +1,104 @@
+"""The ASGI hook leaves applications usable. tests/system/deploy runs them on real servers."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import falcon.asgi
+import flask
+import httpx
+import pytest
+from aiohttp import test_utils, web
+from fastapi import FastAPI, Request, Response
+from litestar import Litestar
+from quart import Quart
+from starlette.applications import Starlette
+from starlette.testclient import TestClient
+
+import waypost
+from waypost._client import consumer_name
+from waypost.integrations._inbound import first_request
+
+
+@pytest.fixture(autouse=True)
+def hooks_end_with_the_test(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(consumer_name, "served", [])
+    yield
+    first_request.note_call()
+
+
+def is_registering() -> bool:
+    return any(thread.name == "waypost orders" for thread in threading.enumerate())
+
+
+@pytest.mark.parametrize("framework", [FastAPI, Starlette, Litestar, falcon.asgi.App, Quart])
+async def test_application_object_is_modified_in_place(framework: Callable[..., Any]) -> None:
+    app = framework(__name__) if framework is Quart else framework()
+
+    assert waypost.asgi.registered(app, "orders") is app
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+        assert "x-waypost-ready" in (await client.get("http://test/.waypost-ready")).headers
+        assert (await client.get("http://test/missing")).status_code == 404
+    assert not is_registering()
+
+
+def test_other_applications_of_the_class_are_unchanged() -> None:
+    waypost.asgi.registered(Starlette(), "orders")
+
+    assert TestClient(Starlette()).get("/.waypost-ready").status_code == 404
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_later_routes_mounts_and_middleware_work_in_a_test_client(
+    backend: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, admin = waypost.asgi.registered(FastAPI(), "orders"), FastAPI()
+    admin.get("/users")(lambda: "users")
+    app.mount("/admin", admin)
+
+    @app.middleware("http")
+    async def authenticate(request: Request, call_next: Any) -> Any:
+        return await call_next(request) if "key" in request.headers else Response(status_code=401)
+
+    with TestClient(app, root_path="/api", backend=backend) as client:
+        assert client.get("/api/admin/users", headers={"key": "1"}).json() == "users"
+        assert client.get("/api/admin/users").status_code == 401
+        assert "x-waypost-ready" in client.get("/.waypost-ready").headers
+        assert not is_registering()
+    assert not [record for record in caplog.records if record.name.startswith("waypost")]
+
+
+@pytest.mark.parametrize("framework", [FastAPI, Starlette])
+async def test_invalid_middleware_fails_the_startup(framework: type[Starlette]) -> None:
+    app = waypost.asgi.registered(framework(), "orders")
+    middleware: Any = int
+    app.add_middleware(middleware, unknown=1)
+    events: asyncio.Queue[Any] = asyncio.Queue()
+    events.put_nowait({"type": "lifespan.startup"})
+
+    with pytest.raises(TypeError):
+        await app({"type": "lifespan"}, events.get, events.put)
+    assert not is_registering()
+
+
+@pytest.mark.parametrize("app", [flask.Flask("orders"), lambda: FastAPI(title="orders")])
+def test_wsgi_application_or_factory_is_refused(app: object) -> None:
+    with pytest.raises(TypeError, match="not an ASGI application"):
+        waypost.asgi.registered(app, "orders")
+
+
+async def test_aiohttp_test_server_is_not_registered() -> None:
+    app = waypost.aiohttp.registered(web.Application(), "orders")
+
+    async with test_utils.TestClient(test_utils.TestServer(app)) as client:
+        assert (await client.get("/missing")).status == 404
+        assert not is_registering()
+
+
+def test_aiohttp_client_does_not_import_the_server() -> None:
+    code = "import sys, waypost; waypost.aiohttp; assert 'aiohttp.web' not in sys.modules"
+
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,0 +1,51 @@
+"""Start applications with their frameworks' own servers. The support matrix restarts them."""
+
+import asyncio
+
+import pytest
+
+import waypost
+from tests.integrations.callers import caller
+from tests.integrations.replicas import until
+from tests.system.deploy.fleet import COMMANDS, fleet
+
+AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"
+SERVERS = {
+    "fastapi": COMMANDS["fastapi run"],
+    "sanic": "sanic shop.with_sanic:app --port 8000",
+    "lifespan off": "uvicorn asgi:app --port 8000 --lifespan off",
+    "trio": "hypercorn asgi:app --bind 127.0.0.1:8000 -k trio",
+    "aiohttp": COMMANDS["aiohttp"],
+    "aiohttp worker": AIOHTTP_WORKER,
+}
+
+
+@pytest.mark.parametrize("server", SERVERS)
+async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
+    async with fleet(SERVERS[server], 1) as there, caller("aiohttp") as call:
+        (port,), (endpoint,) = there.ports, there.client.service("orders")._pool.endpoints
+        url = f"http://127.0.0.1:{port}/"
+        while (status := (await call("GET", f"{url}.waypost-ready")).status) != 200:
+            assert status == 503
+        (there.folder / f"failing-{port}").touch()
+        while endpoint.load_weight == 1:
+            await call("GET", url)
+            await asyncio.sleep(0.02)
+
+        async with there.client.watch("orders") as watch:
+            await watch.take()
+            await there.stop(port)
+            assert (await anext(watch)).record.health == "draining"
+
+
+async def test_daphne_finishes_a_running_request_before_it_stops() -> None:
+    async with (
+        fleet(COMMANDS["daphne"], 1) as there,
+        caller("aiohttp", waypost.Balancer(there.client)) as call,
+    ):
+        (port,) = there.ports
+        post = asyncio.ensure_future(call("POST", "http://orders/?takes=2"))
+        await until((there.folder / f"served-{port}").exists)
+        await there.stop(port)
+
+        assert (await post).status == 200
