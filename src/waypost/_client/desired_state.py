@@ -45,7 +45,11 @@ _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
 """The error codes that indicate that an instance has already been removed or replaced."""
 HOST_TO_FIND: Final = "to-be-found"
 """A placeholder host, which is replaced by the local address of the first connection."""
-WHY_STILL: Final = "the provider's event loop is blocked"
+PLACEHOLDER_PORT: Final = 9
+"""The port of an instance that does not listen on any port, such as a Celery worker.
+
+Port 9 belongs to the Discard Protocol, so it is a harmless placeholder.
+"""
 
 
 class DesiredInstance:
@@ -59,7 +63,6 @@ class DesiredInstance:
         "health",
         "instance",
         "is_denial_final",
-        "is_still",
         "missed_at",
         "newer",
         "session",
@@ -67,6 +70,7 @@ class DesiredInstance:
         "under_way",
         "version",
         "why",
+        "why_unable",
     )
 
     def __init__(
@@ -86,7 +90,7 @@ class DesiredInstance:
         self.checks = checks
         """The complete list of health checks, or None if the provider never specified any."""
         self.why = ""
-        self.is_still = False
+        self.why_unable = ""
         """Whether the application's event loop is blocked.
 
         If so, the instance is reported as critical.
@@ -178,11 +182,11 @@ class DesiredState:
         desired.checks = desired.checks if checks is None else checks
         desired.version += 1
 
-    def pause_process(self, is_still: bool) -> None:
-        """Record whether the application's event loop is blocked."""
+    def set_unable(self, why: str) -> None:
+        """Record why this process cannot serve requests, or pass "" once it can again."""
         for desired in self._instances.values():
-            if desired.session and desired.state != "leaving" and desired.is_still != is_still:
-                desired.is_still = is_still
+            if desired.session and desired.state != "leaving" and desired.why_unable != why:
+                desired.why_unable = why
                 desired.version += 1
 
     def located(self, host: str) -> None:
@@ -342,8 +346,8 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
     instance = desired.instance
     if desired.state == "leaving":
         return Deregister(instance.service, instance.id, instance.incarnation)
-    if desired.is_still and desired.health != "draining":
-        register = Register(instance, desired.session, "critical", WHY_STILL)
+    if desired.why_unable and desired.health != "draining":
+        register = Register(instance, desired.session, "critical", desired.why_unable)
     else:
         register = Register(instance, desired.session, desired.health, desired.why)
     checks = checks_for(instance, desired.checks)

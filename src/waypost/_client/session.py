@@ -16,7 +16,13 @@ from waypost._client.backoff import Retry
 from waypost._client.channel import Channel
 from waypost._client.check import Check
 from waypost._client.connection import Connection
-from waypost._client.desired_state import DesiredInstance, DesiredState, Due, error_of
+from waypost._client.desired_state import (
+    PLACEHOLDER_PORT,
+    DesiredInstance,
+    DesiredState,
+    Due,
+    error_of,
+)
 from waypost._client.live_views import LiveViews
 from waypost._client.request_sender import RequestSender
 from waypost._client.thread import ClientLoop
@@ -174,7 +180,11 @@ class ClientSession:
             log.error(
                 "The event loop has been blocked for a minute. Marking its instances as critical."
             )
-        self.desired_state.pause_process(is_still)
+        self.set_unable("the provider's event loop is blocked" if is_still else "")
+
+    def set_unable(self, why: str) -> None:
+        """Report this process's instances as critical for a reason, or pass "" to end that."""
+        self.desired_state.set_unable(why)
         self.push()
 
     def push(self) -> None:
@@ -196,6 +206,8 @@ class ClientSession:
 
     def verify(self, desired: DesiredInstance) -> None:
         """Start a task that logs a warning if the registry cannot connect to the instance."""
+        if desired.instance.port == PLACEHOLDER_PORT:
+            return
         task = self._loop.create_task(self._verify(desired))
         self._verifying.add(task)
         task.add_done_callback(self._verifying.discard)

@@ -6,18 +6,14 @@ Example::
 """
 
 from importlib import import_module
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, TypeVar, Unpack, cast
 
+from waypost._client.desired_state import PLACEHOLDER_PORT
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._options import HookOptions
 
 __all__ = ["HookOptions", "registered"]
 
-DISCARD_PORT: Final = 9
-"""The port to register for a Celery worker, which does not listen on any port.
-
-Port 9 belongs to the Discard Protocol, so it is a harmless placeholder.
-"""
 _App = TypeVar("_App")
 
 
@@ -25,7 +21,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """Register each worker of a Celery application while it is consuming tasks.
 
     A worker's queues are added to its tags, and ``meta["celery"]`` holds its node name. Processes
-    that only send tasks are not registered.
+    that only send tasks are not registered. A worker is critical while it has no connection to its
+    broker.
 
     Args:
         app: The Celery application.
@@ -37,11 +34,12 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         The same application.
 
     Raises:
-        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        Invalid: The service name is malformed, ``drain`` or ``linger`` is negative, or the worker
+            uses eventlet.
         TypeError: An option is unknown.
     """
     signals = import_module("celery.signals")
-    options.setdefault("port", DISCARD_PORT)
+    options.setdefault("port", PLACEHOLDER_PORT)
     registration = ServerRegistration(name, None, options)
 
     def ready(sender: Any, **_: object) -> None:
@@ -57,6 +55,18 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     def stopping(**_: object) -> None:
         registration.stop(drain=False)
 
+    # Celery stops its consumer steps when it loses the broker, and starts them after reconnecting.
+    class BrokerHealth(import_module("celery.bootsteps").StartStopStep):  # type: ignore[misc]
+        name = f"waypost.{registration.name}"
+        requires = ("celery.worker.consumer.tasks:Tasks",)
+
+        def start(self, _: object) -> None:
+            registration.why_unable = lambda: ""
+
+        def stop(self, _: object) -> None:
+            registration.why_unable = lambda: "the Celery worker has lost its broker"
+
+    cast("Any", app).steps["consumer"].add(BrokerHealth)
     signals.worker_ready.connect(ready, weak=False)
     signals.worker_shutting_down.connect(stopping, weak=False)
     return app

@@ -7,7 +7,6 @@ Add this line to the gunicorn configuration file::
 The master process holds the registration, so the instance survives worker restarts.
 """
 
-import mmap
 import os
 import re
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.os_threads import refuse_eventlet
 from waypost._client.registration import made_up_id
 from waypost.errors import Invalid
+from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredAsgi, MeasuredWsgi
 from waypost.integrations._inbound.own_address import Listening
@@ -34,8 +34,8 @@ __all__ = ["HookOptions", "registered"]
 def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], None]:
     """Create a gunicorn ``when_ready`` hook that registers the server.
 
-    The server is registered once its first worker has loaded the application. On SIGTERM, the
-    instance is drained before gunicorn shuts down.
+    The server is registered once its first worker has loaded the application, and is critical while
+    it has no working worker. On SIGTERM, the instance is drained before gunicorn shuts down.
 
     Args:
         name: The service name.
@@ -69,11 +69,12 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         registration.details.setdefault(
             "id", made_up_id(Instance(name, "", found.host or HOST_TO_FIND, port))
         )
-        has_worker = mmap.mmap(-1, 1)  # This flag is shared with the forked workers.
+        workers = GunicornWorkers(server)
+        registration.why_unable = workers.why_unable
 
         def started() -> None:
             registration.report_only()
-            has_worker[0] = 1
+            workers.report_loaded(meter)
 
         def load(load_app: Callable[[], Any] = server.app.wsgi) -> Any:
             """Load the application, and wrap it in middleware that measures request load.
@@ -97,6 +98,6 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
 
         server.app.wsgi = load
         StopSignal(lambda: registration.stop(drain=True)).hold()
-        registration.start(lambda: found if has_worker[0] else None)
+        registration.start(lambda: found if workers.has_started() else None)
 
     return when_ready

@@ -6,9 +6,15 @@ Example::
 """
 
 import atexit
+import os
 import signal
+import sys
+import traceback
+from collections.abc import Callable
 from typing import Any, TypeVar, Unpack, cast
 
+from waypost._client.forks import running_uwsgi
+from waypost.integrations import gunicorn
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi
 from waypost.integrations._inbound.own_address import AddressSearch
@@ -17,6 +23,8 @@ from waypost.integrations._inbound.server_registration import (
     registered_by_master,
 )
 from waypost.integrations._inbound.stop_signal import StopSignal, is_main_thread, signal_main_thread
+from waypost.integrations._inbound.uwsgi_server import register_uwsgi
+from waypost.integrations._inbound.workers import supervisor_id
 from waypost.integrations._options import HookOptions
 
 __all__ = ["HookOptions", "registered"]
@@ -42,14 +50,35 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         The application to serve. A Flask application is modified in place and returned.
 
     Raises:
-        Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
+        Invalid: The service name is malformed, ``drain`` or ``linger`` is negative, the process
+            uses eventlet, or uWSGI has a configuration that cannot work.
         TypeError: An option is unknown.
     """
     if name in registered_by_master:
         return app
+    if (arbiter := _preloading_gunicorn()) is not None:
+        _add_when_ready(arbiter, gunicorn.registered(name, **options))
+        return app
     meter = LoadMeter()
     registration = ServerRegistration(name, meter, options)
-    stop_signal = StopSignal(lambda: registration.stop(drain=True))
+    if uwsgi := running_uwsgi():
+        register_uwsgi(uwsgi, registration, options.get("port"))
+    elif os.environ.get("WERKZEUG_RUN_MAIN") != "true":  # Flask's reloader registers its child.
+        _register_process(registration, options.get("port"))
+    flask: Any = app
+    if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
+        flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, meter)
+        return app
+    return cast("_App", MeasuredWsgi(app, meter))
+
+
+def _register_process(registration: ServerRegistration, port: int | None) -> None:
+    def drain() -> None:
+        registration.stop(drain=True)
+        if supervisor_id() is None:  # Waitress, gevent and Flask exit without finishing requests.
+            registration.finish_requests()
+
+    stop_signal = StopSignal(drain)
     stop_signal.hold_hypercorn()
     if is_main_thread() and hasattr(signal, "SIGURG"):
         # The server installs its SIGTERM handler after this function returns, and only the main
@@ -60,10 +89,25 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         registration.on_look = lambda: (
             None if stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
-    registration.start(AddressSearch(options.get("port")), is_worker=True)
+    registration.start(AddressSearch(port), is_worker=True)
     atexit.register(registration.stop, drain=False)
-    flask: Any = app
-    if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
-        flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, meter)
-        return app
-    return cast("_App", MeasuredWsgi(app, meter))
+
+
+def _preloading_gunicorn() -> Any:
+    """Return the gunicorn master if it is importing the application before it starts, or None."""
+    module = sys.modules.get("gunicorn.arbiter")
+    if module is not None:
+        for frame, _ in traceback.walk_stack(None):
+            if frame.f_globals is vars(module) and frame.f_code.co_name == "__init__":
+                return frame.f_locals["self"]
+    return None
+
+
+def _add_when_ready(arbiter: Any, hook: Callable[[Any], None]) -> None:
+    earlier = arbiter.cfg.when_ready
+
+    def when_ready(server: Any) -> None:
+        earlier(server)
+        hook(server)
+
+    arbiter.cfg.set("when_ready", when_ready)

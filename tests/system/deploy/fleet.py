@@ -20,7 +20,7 @@ import waypost
 from tests.integrations.replicas import until
 from tests.network_guard.plugin import guard_environment
 from tests.system.processes.namespaces import Network
-from waypost.integrations.celery import DISCARD_PORT
+from waypost._client.desired_state import PLACEHOLDER_PORT
 
 PAGE = (Path(__file__).parents[3] / "docs/deploy.md").read_text()
 FILES = dict(re.findall(r"^```\w+ title=(\S+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
@@ -107,7 +107,7 @@ class Fleet:
     @property
     def serving(self) -> list[int]:
         """The ports of the healthy replicas. A Celery worker is identified by its host instead."""
-        ports = {(self.host_of(port), DISCARD_PORT): port for port in reversed(self.ports)}
+        ports = {(self.host_of(port), PLACEHOLDER_PORT): port for port in reversed(self.ports)}
         return [
             ports.get((each.instance.host, each.instance.port), each.instance.port)
             for each in self.records

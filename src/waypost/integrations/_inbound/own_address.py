@@ -78,6 +78,11 @@ class AddressSearch:
         return None
 
 
+def is_listening() -> bool:
+    """Return False if this process is known to have no listening socket."""
+    return not _DESCRIPTORS.is_dir() or bool(_listening_sockets())
+
+
 def has_unaccepted_connections() -> bool:
     """Return True if a listening socket of this process has connections in its backlog.
 

@@ -32,7 +32,11 @@ from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.own_address import Listening, has_unaccepted_connections
+from waypost.integrations._inbound.own_address import (
+    Listening,
+    has_unaccepted_connections,
+    is_listening,
+)
 from waypost.integrations._inbound.workers import (
     SharedInstance,
     SoleWorker,
@@ -119,6 +123,10 @@ class ServerRegistration:
         self._instance_id = ""
         self.on_look: Callable[[], None] = lambda: None
         """A callback that runs periodically while the server is serving."""
+        self.why_unable: Callable[[], str] = lambda: ""
+        """Returns the reason why the server cannot serve requests, or "" if it can."""
+        self._why_unable = ""
+        self._is_searching = False
 
     @property
     def is_running(self) -> bool:
@@ -147,6 +155,7 @@ class ServerRegistration:
                 self._live(Registry(open_core(options, program)), found, workers)
 
         self._stopping, self._registration = Flag(), None
+        self._is_searching, self._why_unable = find is not None, ""
         self._has_ended, self._pid = start_thread(run, f"waypost {self.name}"), os.getpid()
 
     def stop(self, *, drain: bool) -> None:
@@ -158,7 +167,16 @@ class ServerRegistration:
             if not self._stopping.is_set:
                 self._drains = drain
                 self._stopping.set()
-            self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
+            if not self._is_searching:  # A probe of another program's port must not delay the exit.
+                self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
+
+    def finish_requests(self) -> None:
+        """Block until this process has no running request, or until ``FINISH_S`` has passed."""
+        ends_s, idle_looks = monotonic() + FINISH_S, 0
+        # Look several times, because the server may still be sending the last response.
+        while self._meter is not None and idle_looks < 3 and monotonic() < ends_s:
+            idle_looks = 0 if self._meter.has_requests else idle_looks + 1
+            sleep(LOOK_S)
 
     def report_only(self) -> None:
         """Start reporting this process's load without registering an instance.
@@ -189,14 +207,16 @@ class ServerRegistration:
         warns_s, pause_s = monotonic() + SEARCH_S, LOOK_S
         while not self._stopping.wait(pause_s):
             if (found := find()) is not None:
-                return found
+                self._is_searching = False
+                return None if self._stopping.is_set else found
             if pause_s == LOOK_S and monotonic() > warns_s:
-                log.warning(
-                    "%s is not registered yet, because the application does not respond on any "
-                    "port of this process. If it is already serving, pass its port with port=.",
-                    self.name,
-                )
                 pause_s = 1.0
+                if is_listening():  # A script that only imports the application is no server.
+                    log.warning(
+                        "%s is not registered yet, because the application does not respond on any "
+                        "port of this process. If it is already serving, pass its port with port=.",
+                        self.name,
+                    )
         return None
 
     def _live(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
@@ -207,6 +227,7 @@ class ServerRegistration:
             while not self._stopping.is_set:
                 self.on_look()
                 self._keep_registered(registry, found, workers)
+                self._report_health(registry)
                 self._stopping.wait(LOOK_S)
             may_go_on = self._leave(registry, found, workers)
         except WaypostError as error:
@@ -229,6 +250,13 @@ class ServerRegistration:
             if shared != (own := SharedInstance(instance.id, instance.incarnation, os.getpid())):
                 workers.note(shared := own)
         self._instance_id = "" if shared is None else shared.id
+
+    def _report_health(self, registry: Registry) -> None:
+        if (why := self.why_unable()) != self._why_unable:
+            if why:
+                log.error("Marking %s as critical, because %s.", self.name, why)
+            self._why_unable = why
+            client_loop_of(registry).soon(lambda: core_of(registry).session.set_unable(why))
 
     def _completed(self, found: Listening) -> dict[str, Any]:
         host = os.environ.get(HOST_VARIABLE) or found.host or None

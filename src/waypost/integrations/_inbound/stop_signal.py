@@ -45,6 +45,7 @@ class StopSignal:
             return
         theirs = signal.getsignal(signal.SIGTERM)
         name, owner = getattr(theirs, "__name__", ""), os.getpid()
+        gevents = c_handler(signal.SIGTERM) if "gevent" in sys.modules else 0
 
         def on_signal(number: int, frame: FrameType | None) -> None:
             if not self._has_begun and os.getpid() == owner:
@@ -53,6 +54,8 @@ class StopSignal:
                 theirs(number, frame)
             elif not self._is_polled or os.getpid() != owner:
                 signal.signal(number, theirs)
+                if gevents:  # gevent.signal_handler installs its handler in C.
+                    set_c_handler(number, gevents)
                 signal.raise_signal(number)
 
         if "sighandler" in name or "noop" in name:
@@ -104,6 +107,25 @@ class StopSignal:
 
 
 _under_hypercorn: list[StopSignal] = []
+
+
+def c_handler(number: int) -> int:
+    """Return the address of the C function that handles a signal.
+
+    The ``signal`` module does not know the handlers that C code, such as uWSGI's, has installed.
+    """
+    import ctypes
+
+    get = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)
+    return int(get(("PyOS_getsig", ctypes.pythonapi))(number))
+
+
+def set_c_handler(number: int, address: int) -> None:
+    """Install a handler that ``c_handler`` has returned. Any thread may call this function."""
+    import ctypes
+
+    install = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)
+    install(("PyOS_setsig", ctypes.pythonapi))(number, address)
 
 
 def is_main_thread() -> bool:

@@ -19,6 +19,8 @@ from typing import Final
 
 import msgspec
 
+from waypost._client.forks import running_uwsgi
+
 log = logging.getLogger("waypost.integrations")
 
 _SERVING, _REGISTRAR = 0, 1
@@ -119,23 +121,25 @@ class SupervisedWorker(SoleWorker):
         return True
 
 
+def supervisor_id() -> int | None:
+    """Return a number that identifies this worker's server, or None outside a worker."""
+    if uwsgi := running_uwsgi():  # uWSGI may have no master, but its workers share their sockets.
+        return os.fstat(uwsgi.sockets[0]).st_ino
+    if parent := multiprocessing.parent_process():
+        return parent.pid
+    return os.getppid() if "gunicorn.arbiter" in sys.modules else None
+
+
 def join_workers(service: str, port: int) -> SoleWorker:
     """Return an object that coordinates this process with the server's other workers.
 
-    Workers share one instance if they have the same parent process, service and port.
+    Workers share one instance if they have the same server, service and port.
     """
-    parent = multiprocessing.parent_process()
-    if parent is None and "gunicorn.arbiter" not in sys.modules:
+    if (supervisor := supervisor_id()) is None:
         return SoleWorker()
     if find_spec("fcntl") is None:  # Windows lacks fcntl, so workers register separately.
         return SoleWorker()
-    server = (
-        os.uname().nodename,
-        os.geteuid(),
-        parent.pid if parent else os.getppid(),
-        service,
-        port,
-    )
+    server = os.uname().nodename, os.geteuid(), supervisor, service, port
     name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
     try:
         # Prefer /dev/shm, which is writable even if a container's root file system is read-only.

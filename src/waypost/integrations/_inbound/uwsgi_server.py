@@ -1,0 +1,170 @@
+"""Registers a uWSGI server from its workers.
+
+The master runs no Waypost thread, because it forks without taking Python's locks. The workers share
+one instance, as the workers of other servers do.
+
+uWSGI has no hook that runs before a worker stops, and a worker waits for requests in C, where
+Python's signal handlers do not run. Each worker therefore receives the stop signals through a
+wakeup descriptor, drains the instance on another thread, and then stops gracefully.
+"""
+
+import atexit
+import os
+import signal
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from waypost._client.forks import after_uwsgi_fork
+from waypost._client.os_threads import OsLock, start_thread, unpatched
+from waypost.errors import Invalid
+from waypost.integrations._inbound.own_address import AddressSearch, Listening
+from waypost.integrations._inbound.server_registration import ServerRegistration
+from waypost.integrations._inbound.stop_signal import c_handler, set_c_handler
+
+_HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
+"""The options with which the workers accept HTTP connections themselves."""
+_HTTP_ROUTERS: Final = ("http", "https")
+"""The options with which a separate process accepts HTTP connections and forwards the requests."""
+_GRACEFUL_STOP: Final = "unix_signal:15 gracefully_kill_them_all"
+"""The uWSGI hook that makes the master wait for its workers before it kills its HTTP router."""
+
+_registrations: list[ServerRegistration] = []
+"""The registrations of this process. An application may be registered under several names."""
+
+
+def register_uwsgi(uwsgi: Any, registration: ServerRegistration, port: int | None) -> None:
+    """Register the server while its workers are running.
+
+    Raises:
+        Invalid: The server's configuration cannot work. The message names the option to change.
+    """
+    _check_configuration(uwsgi, port)
+    search = _address_search(uwsgi, port)
+
+    def start() -> None:
+        if uwsgi.worker_id() == 0:  # Mules and spoolers serve no requests.
+            return
+        if not _registrations:
+            _signals.listen()
+        _registrations.append(registration)
+        registration.on_look = _signals.hold
+        registration.start(lambda: search() if _signals.hold() else None, is_worker=True)
+        atexit.register(registration.stop, drain=False)
+
+    if uwsgi.worker_id() == 0:
+        after_uwsgi_fork(start)
+    else:  # With lazy-apps, each worker imports the application after the fork.
+        start()
+
+
+def _values(uwsgi: Any, *options: str) -> list[str]:
+    """Return the values of uWSGI options. An option that was repeated has several values."""
+    values: list[Any] = []
+    for option in options:
+        value = uwsgi.opt.get(option, [])
+        values += value if isinstance(value, list) else [value]
+    texts = [each.decode() if isinstance(each, bytes) else str(each) for each in values]
+    return [text for text in texts if text.lower() not in ("false", "off", "no", "0")]
+
+
+def _check_configuration(uwsgi: Any, port: int | None) -> None:
+    problem = ""
+    if not getattr(uwsgi, "has_threads", False):
+        problem = "Waypost needs threads, which uWSGI has disabled. Add --enable-threads."
+    elif _values(uwsgi, "cheap", "idle"):
+        problem = (
+            "Waypost cannot register a uWSGI server that has no worker until a request arrives. "
+            "Replace --cheap and --idle with --cheaper."
+        )
+    elif _values(uwsgi, *_HTTP_ROUTERS) and not any(
+        _GRACEFUL_STOP in hook for hook in _values(uwsgi, "hook-master-start")
+    ):
+        problem = (
+            "uWSGI would kill its HTTP router before Waypost can drain the instance. Replace "
+            f'--http with --http-socket, or add --hook-master-start "{_GRACEFUL_STOP}".'
+        )
+    elif port is None and not _values(uwsgi, *_HTTP_SOCKETS, *_HTTP_ROUTERS, "protocol"):
+        problem = (
+            "uWSGI is not listening for HTTP requests. Add --http-socket, or pass the port of its "
+            "proxy with port=."
+        )
+    if problem:
+        raise Invalid(problem)
+    try:
+        signal.signal(signal.SIGURG, signal.getsignal(signal.SIGURG) or signal.SIG_DFL)
+    except ValueError:
+        raise Invalid(
+            "Waypost cannot receive signals in a subinterpreter of uWSGI. Add --single-interpreter."
+        ) from None
+
+
+def _address_search(uwsgi: Any, port: int | None) -> Callable[[], Listening | None]:
+    """Return a function that finds the address of the server, or of the proxy in front of it."""
+    for option in _HTTP_ROUTERS:
+        for value in _values(uwsgi, option):
+            address = value.partition(",")[0]  # A certificate and a key may follow.
+            if address.startswith("="):
+                address = _values(uwsgi, "shared-socket")[int(address[1:])]
+            host, _, number = address.rpartition(":")
+            if number.isdigit():
+                found = Listening.at((host.strip("[]"), int(number)), option == "https")
+                return lambda: found
+    if port is None or _values(uwsgi, *_HTTP_SOCKETS):
+        return AddressSearch(port)
+    return lambda: Listening("", port)
+
+
+class _StopSignals:
+    """Delays the signals that stop a worker until its instances are drained."""
+
+    def __init__(self) -> None:
+        self._numbers: tuple[int, ...] = ()
+        self._own_handler = self._graceful_handler = self._main_thread = 0
+        self._is_drained = False
+        self._lock = OsLock()
+
+    def listen(self) -> None:
+        """Start to listen for the signals. Call this method on the worker's main thread."""
+        self._numbers = signal.SIGHUP, signal.SIGINT, signal.SIGTERM  # Windows has no SIGHUP.
+        self._main_thread = unpatched("_thread", "get_ident")()
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        for number in self._numbers:
+            # A worker that hangs while it imports the application must still be able to stop.
+            signal.signal(number, lambda _, __: None if self._graceful_handler else os._exit(1))
+        self._own_handler = c_handler(signal.SIGTERM)
+        start_thread(lambda: self._stop_on_signal(reader), "waypost drain")
+
+    def hold(self) -> bool:
+        """Replace uWSGI's signal handlers. Return False if uWSGI has not installed them yet.
+
+        uWSGI installs the handlers after it has loaded the application, and that of SIGTERM last.
+        """
+        with self._lock:
+            if not self._is_drained and c_handler(signal.SIGTERM) != self._own_handler:
+                if (handler := c_handler(signal.SIGHUP)) != self._own_handler:
+                    self._graceful_handler = handler
+                for number in self._numbers:
+                    set_c_handler(number, self._own_handler)
+        return bool(self._graceful_handler)
+
+    def _stop_on_signal(self, reader: int) -> None:
+        while os.read(reader, 1)[0] not in self._numbers:
+            pass
+        if not self._graceful_handler:
+            return
+        drains = [
+            start_thread(partial(each.stop, drain=True), "waypost drain") for each in _registrations
+        ]
+        for has_ended in drains:
+            has_ended.wait()
+        # Only on SIGHUP does a worker finish its requests before it exits.
+        with self._lock:
+            self._is_drained = True
+            set_c_handler(signal.SIGHUP, self._graceful_handler)
+        signal.pthread_kill(self._main_thread, signal.SIGHUP)
+
+
+_signals: Final = _StopSignals()
