@@ -32,6 +32,8 @@ class Replicas:
         self.bodies: list[bytes] = []
         self.connections: dict[asyncio.Task[Any], int] = {}
         self.go_on = asyncio.Event()
+        self.rejects_connections = False
+        self.accepted = 0
 
     def balancer(self, **options: Any) -> waypost.Balancer:
         addresses = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -39,8 +41,9 @@ class Replicas:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections[asyncio.current_task()] = port = writer.get_extra_info("sockname")[1]
+        self.accepted += 1
         with suppress(EOFError, OSError, asyncio.CancelledError):
-            while True:
+            while not self.rejects_connections:
                 head = (await reader.readuntil(b"\r\n\r\n")).lower()
                 length = re.search(rb"content-length: (\d+)", head)
                 is_chunked = b"chunked" in head
@@ -59,6 +62,14 @@ class Replicas:
     async def _respond(self, fault: str, body: bytes, writer: asyncio.StreamWriter) -> None:
         if fault == "closes":
             raise EOFError
+        if fault.startswith(("events", "chunks")):
+            kind = b"text/event-stream" if fault.startswith("events") else b"text/plain"
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: %s\r\n" % kind)
+            writer.write(b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
+            if fault.endswith("then closes"):
+                await asyncio.sleep(0.02)
+                raise EOFError
+            return
         if fault == "streams":
             writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
             await self.go_on.wait()

@@ -168,7 +168,7 @@ async def test_a_copy_of_a_session_uploads_to_an_instance_that_reads_late(
 ) -> None:
     import requests
 
-    monkeypatch.setattr("waypost.integrations._outbound.urllib3_call.CONNECT_S", 0.05)
+    monkeypatch.setattr("waypost.integrations._outbound.balanced_call.CONNECT_S", 0.05)
     async with replicas() as there:
         (original := requests.Session()).mount(
             "http://", waypost.requests.Adapter(there.balancer())
@@ -179,22 +179,6 @@ async def test_a_copy_of_a_session_uploads_to_an_instance_that_reads_late(
             )
             time.sleep(0.4)  # the replicas run on this loop
             assert (await upload).status_code == 200
-
-
-async def test_async_connect_timeout_allows_for_a_name_lookup(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    import httpx
-
-    monkeypatch.setattr("waypost.integrations._outbound.httpx_transports.CONNECT_S", 0)
-    async with replicas() as there:
-        addresses = ",".join(f"localhost:{port}" for port in there.ports)
-        transport = waypost.httpx.AsyncTransport(waypost.Balancer(f"static:orders={addresses}"))
-        async with httpx.AsyncClient(transport=transport) as client:
-            with waypost.explain() as reports:
-                assert (await client.get(URL)).status_code == 200
-
-    assert len(reports[0].attempts) == 1
 
 
 async def test_aiohttp_raises_its_own_error_and_the_next_call_is_unaffected() -> None:

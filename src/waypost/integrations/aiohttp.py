@@ -14,7 +14,7 @@ import sys
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
-from typing import TYPE_CHECKING, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
@@ -23,6 +23,7 @@ from yarl import URL
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint, Outcome
 from waypost.integrations._options import HookOptions
+from waypost.integrations._outbound.aiohttp_connections import Attempt
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import (
     IDEMPOTENT_METHODS,
@@ -33,6 +34,7 @@ from waypost.integrations._outbound.balancer import (
 )
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
+from waypost.integrations._outbound.tls import declares_tls, with_scheme
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -77,6 +79,11 @@ def registered(
     return app
 
 
+_UNSENT_ERRORS: Final = (
+    aiohttp.ClientConnectorError,
+    aiohttp.ConnectionTimeoutError,
+    aiohttp.ServerFingerprintMismatch,
+)
 _failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
     "failed", default=None
 )
@@ -135,8 +142,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         self._request, self._handler, self._url = request, handler, url
         if request.proxy is not None:
             request.update_proxy(None, None, None)
-        if url.scheme != "http" and request.is_ssl():
-            request.server_hostname = request.server_hostname or url.raw_host
+        self.needs_tls = request.is_ssl()
         is_idempotent = isinstance(request.body, (bytes, aiohttp.BytesPayload)) and (
             request.method in IDEMPOTENT_METHODS
             or router.may_repeat(request.method, url.path, request.headers)
@@ -156,11 +162,16 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         request = self._request if len(self.tried) == 1 else copy.copy(self._request)
         instance = endpoint.record.instance
         url = self._url
-        request.url = _at(url.scheme, instance.host, instance.port, url.raw_path_qs)
+        scheme = "https" if declares_tls(instance) else url.scheme
+        request.url = _at(scheme, instance.host, instance.port, url.raw_path_qs)
+        if request.is_ssl():
+            request.server_hostname = request.server_hostname or url.raw_host
         try:
-            response = await self._handler(request)
+            response = await Attempt(instance, self.connect_s).send(request, self._handler)
         finally:
             request.url = self._url
+        if self.needs_tls and "Location" in response.headers:
+            _keep_tls(response, url.raw_host or "")
         if self.is_idempotent and not response.content.is_eof():
             await _read_ahead(response)
         return response
@@ -181,7 +192,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         response.close()
 
     def classify(self, error: Exception) -> Outcome:
-        if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
+        if isinstance(error, _UNSENT_ERRORS):
             return "failed_before_sending"
         if isinstance(error, TimeoutError) and not isinstance(error, aiohttp.ServerTimeoutError):
             self.ends_s = 0  # The session's total timeout has expired, so don't retry.
@@ -216,6 +227,15 @@ def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
         body.fail(asyncio.CancelledError())
     else:
         body.close()
+
+
+def _keep_tls(response: Any, host: str) -> None:
+    """Prevent a redirect within the service from downgrading an https:// call."""
+    if 300 <= response.status < 400:
+        headers = response.headers.copy()
+        headers["Location"] = with_scheme(headers["Location"], host, "https")
+        # The headers are read-only, and aiohttp caches the property that returns them.
+        response._headers = response._cache["headers"] = type(response.headers)(headers)
 
 
 @lru_cache(1_024)

@@ -22,7 +22,9 @@ from waypost.integrations._outbound.balancer import Balancer, CallRouter, router
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
+from waypost.integrations._outbound.tls import declares_tls, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
+from waypost.integrations._outbound.urllib3_connections import POOL_CLASSES
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
 from waypost.model import Instance
 
@@ -139,14 +141,30 @@ class _InstanceAdapter(HTTPAdapter):
     def __init__(self, instance: Instance, like: HTTPAdapter) -> None:
         super().__init__()
         self.poolmanager.connection_pool_kw = like.poolmanager.connection_pool_kw
+        self.poolmanager.pool_classes_by_scheme = POOL_CLASSES
         self._address = {"host": instance.host, "port": instance.port}
+        self._declares_tls = declares_tls(instance)
+
+    def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:  # noqa: ARG002
+        # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.
+        super().cert_verify(conn, f"{conn.scheme}://", verify, cert)
+
+    def build_response(self, req: Any, resp: Any) -> requests.Response:
+        response = super().build_response(req, resp)
+        if response.is_redirect:
+            # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
+            # http:// call continue in a session that has the adapter mounted only for http://.
+            url, headers = urlsplit(req.url), response.headers
+            if self._declares_tls or url.scheme == "https":
+                headers["location"] = with_scheme(headers["location"], url.hostname, url.scheme)
+        return response
 
     def build_connection_pool_key_attributes(
         self, request: Any, verify: Any, cert: Any = None
     ) -> Any:
         where, more = super().build_connection_pool_key_attributes(request, verify, cert)
-        if where["scheme"] == "https":
-            more["server_hostname"] = where["host"]
+        if self._declares_tls or where["scheme"] == "https":
+            where["scheme"], more["server_hostname"] = "https", where["host"]
         return where | self._address, more
 
 
@@ -163,6 +181,7 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         options: Mapping[str, Any],
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
+        self.needs_tls = (request.url or "").startswith("https:")
         # Don't hedge a streaming request. Hedging shortens the read timeout, which would then also
         # apply while the caller reads the body.
         self.may_cut_short = not options["stream"]

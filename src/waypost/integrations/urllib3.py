@@ -22,7 +22,9 @@ from waypost.integrations._outbound.balancer import Balancer, CallRouter, router
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import host_header
+from waypost.integrations._outbound.tls import declares_tls, with_scheme
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
+from waypost.integrations._outbound.urllib3_connections import POOL_CLASSES
 from waypost.integrations._outbound.urllib3_retry import run_with_retry
 
 __all__ = ["PoolManager", "PoolManagerOptions"]
@@ -166,7 +168,10 @@ class _ServicePool(HTTPConnectionPool):
             headers["Host"] = host_header(self.host, self.port, self.scheme)
         timeout = options.pop("timeout", defaults.get("timeout"))
         new_call = partial(_PoolCall, self, method, url, timeout, options)
-        return run_with_retry(new_call, retries, method, url, options.get("body"))
+        response = run_with_retry(new_call, retries, method, url, options.get("body"))
+        if self.scheme == "https" and (location := response.get_redirect_location()):
+            response.headers["location"] = with_scheme(location, self.host, "https")
+        return response
 
 
 class _PoolCall(Urllib3Call[BaseHTTPResponse]):
@@ -176,6 +181,7 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         self, pool: _ServicePool, method: str, url: str, timeout: object, options: dict[str, Any]
     ) -> None:
         self._pool, self._method, self._url = pool, method, url
+        self.needs_tls = pool.scheme == "https"
         self._timeout, self._options = timeout, options
         self.may_cut_short = options.get("preload_content", True)
         super().__init__(
@@ -185,11 +191,13 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
     def send(self, endpoint: Endpoint, limit_s: float) -> BaseHTTPResponse:
         named, instance = self._pool, endpoint.record.instance
         pools = named.instance_pools.of(self.route.service, endpoint, named.host)
-        if (pool := pools.get(named.scheme)) is None:
+        scheme = "https" if declares_tls(instance) else named.scheme
+        if (pool := pools.get(scheme)) is None:
             plain = urllib3.PoolManager(**named.options)
+            plain.pool_classes_by_scheme = POOL_CLASSES
             plain.connection_pool_kw.setdefault("server_hostname", named.host)
-            pool = plain.connection_from_host(instance.host, instance.port, named.scheme)
-            pools[named.scheme] = pool
+            pool = plain.connection_from_host(instance.host, instance.port, scheme)
+            pools[scheme] = pool
         timeout = self.timeout(self._timeout, limit_s)
         return pool.urlopen(
             self._method, self._url, retries=_NO_RETRY, timeout=timeout, **self._options

@@ -72,6 +72,8 @@ class BalancedCall(ABC, Generic[_R]):
 
     If the name is empty, every response counts as a success.
     """
+    needs_tls = False
+    """Whether the caller requires TLS, even from instances that do not declare it."""
     _unsent = 0
     _has_timed_out = False
     _cut_short: Endpoint | None = None
@@ -141,6 +143,8 @@ class BalancedCall(ABC, Generic[_R]):
     def first(self) -> Endpoint:
         service = self.route.service
         try:
+            if self.needs_tls and (endpoint := self.route.tls_picker.pick(service.pool, ())):
+                return endpoint
             return service.pool.pick_now()
         except NoInstance as none:
             error = none if service.is_ready else self.route.error or none
@@ -155,6 +159,11 @@ class BalancedCall(ABC, Generic[_R]):
     @property
     def has_others(self) -> bool:
         return len(self.route.service.pool.endpoints) > len(self.tried)
+
+    @property
+    def connect_s(self) -> float:
+        """The time limit for the current attempt's connection. The last instance has no limit."""
+        return CONNECT_S if self.has_others else inf
 
     def limit_s(self) -> float:
         """Return the time limit of the next attempt, or infinity to use the library's timeouts."""
@@ -308,8 +317,11 @@ class BalancedCall(ABC, Generic[_R]):
         return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
 
     def _untried(self) -> Endpoint | None:
+        pool = self.route.service.pool
+        if self.needs_tls and (endpoint := self.route.tls_picker.pick(pool, self.tried)):
+            return endpoint
         try:
-            return self.route.service.pool.pick_except(self.tried)
+            return pool.pick_except(self.tried)
         except NoInstance:
             return None
 

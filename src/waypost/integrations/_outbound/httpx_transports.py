@@ -12,11 +12,9 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 import msgspec
 
-from waypost._client.host_names import lookup_allowance_s
 from waypost.balance import Endpoint, Outcome
 from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balanced_call import (
-    CONNECT_S,
     BalancedCall,
     shorter,
 )
@@ -27,10 +25,12 @@ from waypost.integrations._outbound.balancer import (
     CallRouter,
     router_of,
 )
+from waypost.integrations._outbound.httpx_connections import InstanceTransport, lookup_limit_s
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
+from waypost.integrations._outbound.tls import TLS_SCHEMES, declares_tls, with_scheme
 from waypost.model import Instance
 
 READ_AHEAD_BYTES: Final = 1 << 20
@@ -82,11 +82,12 @@ class _InstanceUrl:
     Copying avoids parsing a new URL, which would make each call about 20% slower.
     """
 
-    host, raw_host, port = "", b"", 0
+    host, raw_host, port, raw_scheme = "", b"", 0, b""
 
     def __init__(self, url: Any, instance: Instance) -> None:
         self.__dict__.update(url.__dict__)
         self.host, self.raw_host, self.port = instance.host, instance.host.encode(), instance.port
+        self.raw_scheme = b"https" if declares_tls(instance) else url.raw_scheme
 
 
 class _FollowedStream:
@@ -169,7 +170,7 @@ class _AnyTransport:
         make = getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
-        self._pools = InstancePools[Any](lambda _: make(**direct))
+        self._pools = InstancePools[Any](lambda at: InstanceTransport(module, make(**direct), at))
         self._state = TransportState(self._library, self._router, self._pools)
 
     @cached_property
@@ -212,6 +213,7 @@ class _HttpxCall(BalancedCall[Any]):
         """
         self.transport, self.request, self.library = transport, request, transport.library.module
         router, method = transport.router, like or request.method
+        self.needs_tls = request.url.scheme in TLS_SCHEMES
         is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
             method in IDEMPOTENT_METHODS
             or router.may_repeat(method, request.url.path, request.headers)
@@ -236,13 +238,11 @@ class _HttpxCall(BalancedCall[Any]):
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
-        request, name = self.request, self.request.url.host
+        request, name = self.request, self.request.url.host.removesuffix(".")
         given = request.extensions.get("timeout", {})
         timeout = {what: shorter(given.get(what), limit_s) for what in ("read", "write", "pool")}
-        connect_s = CONNECT_S if self.has_others else limit_s
-        if isinstance(self, AsyncCall):  # The async connect timeout includes the name lookup.
-            connect_s += lookup_allowance_s(endpoint.record.instance.host)
-        timeout["connect"] = shorter(given.get("connect"), min(limit_s, connect_s))
+        lookup_limit_s.set(shorter(given.get("connect"), limit_s))
+        timeout["connect"] = shorter(given.get("connect"), min(limit_s, self.connect_s))
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
         sent.url = self.transport.library.url_class(request.url, endpoint.record.instance)
@@ -295,6 +295,13 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
         await response.aclose()
 
 
+def _keep_tls(url: Any, response: Any) -> Any:
+    """Prevent a redirect within the service from downgrading an https:// call."""
+    if response.has_redirect_location and url.scheme == "https":
+        response.headers["location"] = with_scheme(response.headers["location"], url.host, "https")
+    return response
+
+
 class SyncHttpxTransport(_AnyTransport):
     _prefix = ""
 
@@ -317,7 +324,7 @@ class SyncHttpxTransport(_AnyTransport):
             return self._for_other_host(url).handle_request(request)
         for pool in self._pools.take_unused():
             pool.close()
-        return _SyncHttpxCall(self._state, route, request).run()
+        return _keep_tls(url, _SyncHttpxCall(self._state, route, request).run())
 
     def close(self) -> None:
         """Close all connections."""
@@ -347,7 +354,7 @@ class AsyncHttpxTransport(_AnyTransport):
             return await self._for_other_host(url).handle_async_request(request)
         for pool in self._pools.take_unused():
             await pool.aclose()
-        return await self._call(route, request)
+        return _keep_tls(url, await self._call(route, request))
 
     async def _call(self, route: Route, request: Any) -> Any:
         return await AsyncHttpxCall(self._state, route, request).run()

@@ -12,6 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from waypost._client.service import LiveService
 from waypost.balance import Endpoint
+from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance
 
 SWEEP_S: Final = 1.0
@@ -27,13 +28,13 @@ class InstancePools(Generic[_P]):
 
     def __init__(self, make: Callable[[Instance], _P]) -> None:
         self._make = make
-        self._pools: dict[tuple[LiveService, Endpoint, str, str, int], _P] = {}
+        self._pools: dict[tuple[LiveService, Endpoint, str, str, int, bool], _P] = {}
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
 
     def of(self, service: LiveService, endpoint: Endpoint, name: str = "") -> _P:
         instance = endpoint.record.instance
-        key = service, endpoint, name, instance.host, instance.port
+        key = service, endpoint, name, instance.host, instance.port, declares_tls(instance)
         pool = self._pools.get(key)
         if pool is None:
             with self._lock:

@@ -17,6 +17,7 @@ from waypost._client.thread import client_loop_of
 from waypost.balance import Outcome
 from waypost.errors import WaypostError
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
+from waypost.integrations._outbound.tls import TlsPicker
 
 RETRY_SHARE: Final = 0.2
 """The allowed ratio of retries to recent calls. This is Finagle's default."""
@@ -56,6 +57,7 @@ class Route:
     def __init__(self, service: LiveService) -> None:
         self.service = service
         self.has_had_instances = False
+        self.tls_picker = TlsPicker()
         self.is_host = False
         """Whether the service name also resolves as a host name in DNS.
 

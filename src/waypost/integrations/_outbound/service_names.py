@@ -106,13 +106,14 @@ class ServiceNames(ABC):
     def _find_by_port(self, host: str, port: int) -> Route | None:
         """Return the route for a short name with a port, such as ``search:9200``. This blocks."""
         key = f"{host}:{port}"
-        # Query DNS first, so that calls to real hosts never depend on the registry.
-        is_host = is_machine(host)
+        route = self.routes.get(host)
+        # Query DNS before the registry, so that calls to real hosts never depend on the registry.
+        is_host = (route is None or _has_port(route, port)) and is_machine(host)
         if not is_host:
             route = self.route_to(host)
             if _must_look(route) and route.error is None:
                 route.look(host)
-            if any(record.instance.port == port for record in route.service.records):
+            if _has_port(route, port):
                 return self._decide(key, route)
         if len(self._ordinary_until_s) >= _ORDINARY_MAX:
             self._ordinary_until_s.clear()
@@ -154,3 +155,7 @@ class ServiceNames(ABC):
 
 def _must_look(route: Route) -> bool:
     return not route.service.records and monotonic() >= route.looks_again_s
+
+
+def _has_port(route: Route, port: int) -> bool:
+    return any(record.instance.port == port for record in route.service.records)

@@ -2,24 +2,19 @@
 
 from collections.abc import Collection
 from functools import lru_cache
-from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from urllib3 import Timeout, exceptions
 
 from waypost.balance import Outcome
 from waypost.integrations._outbound import urllib3_body
-from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
+from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
+from waypost.integrations._outbound.urllib3_connections import connect_limit_s, is_unsent
 
-_SENT_AT_ONCE_BYTES: Final = 16_384
-"""The maximum size of a request body that is assumed to fit in the socket's send buffer.
-
-Sending a body of this size does not block.
-"""
 _R = TypeVar("_R")
 
 
@@ -34,13 +29,10 @@ class Urllib3Call(SyncCall[_R]):
         body: object,
     ) -> None:
         # A generator or file body can only be read once, so a retry would silently send an empty
-        # body. Treat the size of such a body as infinite, which disables retries.
-        size = 0 if body is None else len(body) if isinstance(body, bytes | str) else inf
-        # urllib3 also applies the connect timeout while it sends the request body. A short connect
-        # timeout could therefore abort a large upload, so shorten the timeout only for small
-        # bodies.
-        self._limits_connect = size <= _SENT_AT_ONCE_BYTES
-        is_idempotent = size < inf and router.may_repeat(method, target, headers)
+        # body.
+        is_idempotent = isinstance(body, bytes | str | None) and router.may_repeat(
+            method, target, headers
+        )
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
     def raw(self, response: _R) -> Any:
@@ -64,7 +56,7 @@ class Urllib3Call(SyncCall[_R]):
 
     def classify(self, error: Exception) -> Outcome:
         error = self.cause(error)
-        if isinstance(error, exceptions.ConnectTimeoutError):  # This includes refused connections.
+        if isinstance(error, exceptions.ConnectTimeoutError) or is_unsent(error):
             return "failed_before_sending"
         failures = exceptions.ProtocolError, exceptions.SSLError, exceptions.ReadTimeoutError
         return "failed_after_sending" if isinstance(error, failures) else "client_error"
@@ -86,10 +78,10 @@ class Urllib3Call(SyncCall[_R]):
             given.total = None
             given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
         connect, read = given if hasattr(given, "__len__") else (given, given)
-        return _timeout(total, connect, read, limit_s, self._limits_connect and self.has_others)
+        connect_limit_s.set(self.connect_s)
+        return _timeout(total, connect, read, limit_s)
 
 
 @lru_cache(64)  # A cached Timeout can be shared, because urllib3 copies it for each request.
-def _timeout(total: Any, connect: Any, read: Any, limit_s: float, limits_connect: bool) -> Timeout:
-    connect = shorter(connect, min(limit_s, CONNECT_S) if limits_connect else limit_s)
-    return Timeout(total, connect, shorter(read, limit_s))
+def _timeout(total: Any, connect: Any, read: Any, limit_s: float) -> Timeout:
+    return Timeout(total, shorter(connect, limit_s), shorter(read, limit_s))

@@ -15,11 +15,12 @@ from waypost._client.service import StartedCall
 from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint, Outcome
 from waypost.balance.outcome import outcome_of_grpc_code
-from waypost.integrations._outbound.balanced_call import FINAL_OUTCOMES, BalancedCall
+from waypost.integrations._outbound.balanced_call import CONNECT_S, FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.balancer import Balancer, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.service_names import SUFFIX
+from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance, validate_service
 
 LOOK_S: Final = 0.05
@@ -63,15 +64,23 @@ class NamedChannel:
             "grpc.use_local_subchannel_pool": 1,
             "grpc.max_reconnect_backoff_ms": 1_000,
             "grpc.enable_http_proxy": 0,
-            "grpc.ssl_target_name_override" if credentials else "grpc.default_authority": authority,
         }
-        more["options"] = list((settings | dict(options)).items())
+        self.needs_tls = credentials is not None
 
         def connect(instance: Instance) -> SubChannel:
             target = join_host_port(instance.host, instance.port)
-            if credentials is None:
-                return SubChannel(api.insecure_channel(target, **more))
-            return SubChannel(api.secure_channel(target, credentials, **more))
+            uses_tls = self.needs_tls or declares_tls(instance)
+            own: dict[str, Any] = {
+                "grpc.ssl_target_name_override" if uses_tls else "grpc.default_authority": authority
+            }
+            if len(self.router.route_to(self.name).service.pool.endpoints) > 1:
+                # Despite its name, this option is the connect timeout. The default is 20 seconds.
+                own["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
+            arguments = more | {"options": list((settings | own | dict(options)).items())}
+            if not uses_tls:
+                return SubChannel(api.insecure_channel(target, **arguments))
+            secure = credentials or grpc.ssl_channel_credentials()
+            return SubChannel(api.secure_channel(target, secure, **arguments))
 
         self.subs = InstancePools(connect)
         self.method_class: Callable[..., Any]
@@ -159,6 +168,7 @@ class GrpcCall(BalancedCall[Any]):
         options: dict[str, Any],
     ) -> None:
         self.method, self.request, self.options = method, request, options
+        self.needs_tls = method.channel.needs_tls
         super().__init__(method.channel.router, route, method.is_idempotent, True, timeout_s)
         if method.kind != "unary_unary":  # Apply only the caller's own timeout to streams.
             self.ends_s = inf if timeout_s is None else monotonic() + timeout_s

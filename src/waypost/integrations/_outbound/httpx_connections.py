@@ -1,0 +1,126 @@
+"""The connections from httpx and httpx2 to instances."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from importlib import import_module
+from time import monotonic
+from typing import Any, Final
+
+from waypost._client.host_names import is_ip_address
+from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
+from waypost.integrations._outbound.reuse import reuse_of
+from waypost.model import Instance
+
+lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
+"""The time limit for the current attempt's name lookup, or None for no limit."""
+_FOLLOWS_S: Final = 1.0
+"""How soon after a chunked response a lost request is blamed on the reuse of its connection.
+
+httpx does not report which connection failed. After this time, it would have noticed the close.
+"""
+
+
+class InstanceTransport:
+    """A wrapper that applies the rule in ``reuse`` to the library's transport for one instance."""
+
+    def __init__(self, module: Any, transport: Any, instance: Instance) -> None:
+        self._transport = transport
+        self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
+        self.reuse = reuse_of(instance.host, instance.port)
+        self.chunks_ended_s = -_FOLLOWS_S
+        if isinstance(transport, module.AsyncBaseTransport) and not is_ip_address(instance.host):
+            pool = transport._pool  # httpx does not pass httpcore's ``network_backend`` option on.
+            core = import_module(module.__name__.replace("httpx", "httpcore"))
+            pool._network_backend = _ResolvingBackend(core, pool._network_backend)
+
+    def handle_request(self, request: Any) -> Any:
+        began_s = monotonic()
+        try:
+            return self._watched(self._transport.handle_request(request))
+        except self._lost_errors:
+            self._note_lost(began_s)
+            raise
+
+    async def handle_async_request(self, request: Any) -> Any:
+        began_s = monotonic()
+        try:
+            return self._watched(await self._transport.handle_async_request(request))
+        except self._lost_errors:
+            self._note_lost(began_s)
+            raise
+
+    def close(self) -> None:
+        self._transport.close()
+
+    async def aclose(self) -> None:
+        await self._transport.aclose()
+
+    def _watched(self, response: Any) -> Any:
+        if "transfer-encoding" in response.headers:  # HTTP/2 does not have this header.
+            response.stream = _ChunkedBody(self, response)
+        return response
+
+    def _note_lost(self, began_s: float) -> None:
+        if began_s - self.chunks_ended_s < _FOLLOWS_S:
+            self.reuse.note_closed()
+
+
+class _ChunkedBody:
+    """A body that closes its connection, if necessary, before the pool can reuse it."""
+
+    def __init__(self, transport: InstanceTransport, response: Any) -> None:
+        self._transport, self._stream = transport, response.stream
+        self._content_type = response.headers.get("content-type", "")
+        self._socket = response.extensions["network_stream"]
+        self._is_closed = partial(self._socket.get_extra_info, "is_readable")
+        self.close = getattr(self._stream, "close", None)
+        self.aclose = getattr(self._stream, "aclose", None)
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._stream
+        if not self._transport.reuse.allows(self._content_type, self._is_closed):
+            self._socket.close()
+        self._transport.chunks_ended_s = monotonic()
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        async for chunk in self._stream:
+            yield chunk
+        if not await self._transport.reuse.allows_async(self._content_type, self._is_closed):
+            await self._socket.aclose()
+        self._transport.chunks_ended_s = monotonic()
+
+
+class _ResolvingBackend:
+    """A network backend that starts the connect timeout after the name lookup.
+
+    The blocking backend behaves like this already. The async backend includes the lookup, so a slow
+    name server would make every instance look unreachable.
+    """
+
+    def __init__(self, core: Any, backend: Any) -> None:
+        self._core, self._backend = core, backend
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    async def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
+        try:
+            async with asyncio.timeout(lookup_limit_s.get()):
+                loop = asyncio.get_running_loop()
+                found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except TimeoutError as error:
+            raise self._core.ConnectTimeout(f"The lookup of {host} timed out.") from error
+        except OSError as error:
+            raise self._core.ConnectError(error) from error
+        *others, last = dict.fromkeys(each[4][0] for each in found)
+        # The async backend would try the addresses concurrently. Don't let one of them use up the
+        # caller's whole timeout.
+        brief = options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}
+        for address in others:
+            with suppress(self._core.ConnectError, self._core.ConnectTimeout):
+                return await self._backend.connect_tcp(address, port, **brief)
+        return await self._backend.connect_tcp(last, port, **options)

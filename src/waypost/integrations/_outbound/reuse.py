@@ -1,0 +1,76 @@
+"""The rule that decides whether a connection may be reused after a chunked response.
+
+llama.cpp's server closes the connection just after each stream, without ``Connection: close``. A
+request that is sent in that moment is lost, and a POST cannot be retried, because the client cannot
+know whether the server read it.
+
+A connection that carried an event stream is therefore watched before it is reused, until the
+instance has kept one open. If an instance closes a watched connection, or loses a request that
+follows any chunked response, its connections are closed after such responses.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from time import monotonic
+from typing import Final
+
+WATCH_S: Final = 0.1
+"""How long a connection must stay open after a stream to show that reuse is safe.
+
+llama.cpp closes it within about a millisecond, and the rest allows for a busy machine. One call
+waits this long for each well-behaved instance that streams events.
+"""
+_POLL_S: Final = 0.005
+"""The interval at which a watched connection is checked. It is small compared to ``WATCH_S``."""
+_DISTRUST_S: Final = 300.0
+"""How long to close the connections of an instance before it is watched again.
+
+The verdict expires because an idle timeout or a restart also closes a connection.
+"""
+_EVENT_STREAMS: Final = ("text/event-stream", "application/x-ndjson", "application/jsonl")
+
+
+class Reuse:
+    """The observed keep-alive behavior of one address. Threads may update it without a lock."""
+
+    def __init__(self) -> None:
+        self._is_trusted = False
+        self._closes_until_s = 0.0
+
+    def note_closed(self) -> None:
+        """Record that the server closed a connection after a chunked response."""
+        self._is_trusted, self._closes_until_s = False, monotonic() + _DISTRUST_S
+
+    def allows(self, content_type: str, is_closed: Callable[[], object]) -> bool:
+        """Return True if a connection may be reused after a chunked response. This may block."""
+        for pause_s in self._watch(content_type, is_closed):
+            time.sleep(pause_s)
+        return monotonic() >= self._closes_until_s
+
+    async def allows_async(self, content_type: str, is_closed: Callable[[], object]) -> bool:
+        """Decide like ``allows``, but without blocking the event loop."""
+        for pause_s in self._watch(content_type, is_closed):
+            await asyncio.sleep(pause_s)
+        return monotonic() >= self._closes_until_s
+
+    def _watch(self, content_type: str, is_closed: Callable[[], object]) -> Iterator[float]:
+        """Yield the pauses that are needed to learn the server's behavior, if it is unknown."""
+        if self._is_trusted or not content_type.lower().startswith(_EVENT_STREAMS):
+            return
+        # Count pauses instead of time, so that a stalled event loop still gets to read the socket.
+        for _ in range(round(WATCH_S / _POLL_S)):
+            if monotonic() < self._closes_until_s:
+                return
+            if is_closed():
+                self.note_closed()
+                return
+            yield _POLL_S
+        self._is_trusted = True
+
+
+@lru_cache(4_096)  # The size bounds memory use. An evicted address is only watched again.
+def reuse_of(host: str, port: int) -> Reuse:  # noqa: ARG001
+    """Return the observations about an address, which all clients in the process share."""
+    return Reuse()

@@ -1,0 +1,69 @@
+"""The rules that decide when a call uses TLS.
+
+An attempt uses TLS if the URL requires it or the instance declares it. The certificate is always
+verified for the host in the URL, with the caller's own settings.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+from urllib.parse import urlsplit
+
+from waypost.balance import Endpoint
+from waypost.balance.pool import Pool
+from waypost.errors import NoInstance
+from waypost.model import Instance
+
+TLS_SCHEMES: Final = frozenset(("https", "wss", "grpcs"))
+
+
+def declares_tls(instance: Instance) -> bool:
+    """Return True if the instance's registration says that its main port uses TLS.
+
+    The server hooks write ``scheme``, and Spring Cloud writes ``secure`` to Consul and Nacos. The
+    TLS port is named "secure" by Eureka and ZooKeeper, and "https" by convention in Kubernetes.
+    """
+    meta, ports = instance.meta, instance.ports
+    if "scheme" in meta:
+        return meta["scheme"].lower() in TLS_SCHEMES
+    return meta.get("secure") == "true" or instance.port in (
+        ports.get("secure"),
+        ports.get("https"),
+    )
+
+
+class TlsPicker:
+    """Picks instances for the calls that require TLS while a service is moving to TLS."""
+
+    def __init__(self) -> None:
+        self._cached: tuple[tuple[Endpoint, ...], frozenset[str]] = (), frozenset()
+        """The pool's endpoints, and the ids of those that do not declare TLS."""
+
+    def pick(self, pool: Pool, tried: Collection[str]) -> Endpoint | None:
+        """Pick an untried instance that declares TLS, or return None if any instance will do.
+
+        An instance that declares nothing may still accept TLS, so it remains a last resort.
+        """
+        endpoints, undeclared = self._cached
+        if endpoints is not pool.endpoints:
+            endpoints = pool.endpoints
+            undeclared = frozenset(each.id for each in endpoints if not declares_tls(each.instance))
+            self._cached = endpoints, undeclared
+        if 0 < len(undeclared) < len(endpoints):
+            with suppress(NoInstance):
+                return pool.pick_except(undeclared.union(tried))
+        return None
+
+
+def with_scheme(location: str, host: str, scheme: str) -> str:
+    """Give a redirect's URL the scheme "http" or "https", if the URL points to ``host``.
+
+    An instance may not know which scheme its caller used, so it can write the wrong one.
+    """
+    other, default_port = ("http", 80) if scheme == "https" else ("https", 443)
+    with suppress(ValueError):  # The client library reports a malformed URL.
+        url = urlsplit(location)
+        if url.scheme == other and url.hostname == host:
+            netloc = url.netloc.removesuffix(f":{default_port}")
+            return url._replace(scheme=scheme, netloc=netloc).geturl()
+    return location
