@@ -11,7 +11,6 @@ import pytest
 import waypost
 from tests.integrations.callers import caller
 from tests.integrations.replicas import replicas, until
-from waypost.integrations._inbound.model_servers import open_requests
 from waypost.testing._registry import TemporaryRegistry
 
 URL = "http://orders/"
@@ -125,19 +124,6 @@ def test_static_instances_need_no_registry() -> None:
             registry.service("c").pick()
     with pytest.raises(waypost.Invalid, match="'a=h' does not have the form NAME=HOST:PORT"):
         waypost.connect("static:a=h")
-
-
-def test_the_requests_of_all_engines_of_a_model_server_are_added_up() -> None:
-    lines = [
-        "# TYPE vllm:num_requests_waiting gauge",
-        'vllm:num_requests_waiting{engine="0",model_name="a b"} 3.0',
-        'vllm:num_requests_waiting{engine="1",model_name="a b"} 4.0',
-        'vllm:num_requests_waiting_by_reason{reason="capacity"} 7.0',
-        "sglang:num_queue_reqs 1",
-    ]
-
-    assert open_requests("\n".join(lines)) == 8
-    assert open_requests("up 1") is None
 
 
 async def test_a_burst_leaves_an_instance_that_hangs_whatever_the_budget(

@@ -1,10 +1,10 @@
 """The ``waypost register`` command, which keeps an instance registered while it runs.
 
 With a program after ``--``, the command acts as a wrapper. It starts the program and registers the
-instance once the port accepts connections. On SIGTERM or SIGINT, it drains the instance, forwards
-the signal, and exits with the program's exit code. A second signal skips the drain. All other
-signals are forwarded immediately, because programs give them their own meanings. For example, many
-servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
+instance once the port accepts connections. On SIGTERM or SIGINT, it drains the instance, waits
+for the requests in flight, forwards the signal, and exits with the program's exit code. A second
+signal skips the wait. All other signals are forwarded immediately, because programs give them their
+own meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
 
 Registry problems never stop the program. It starts even if the registry is unreachable and is
 registered later. It also keeps running if a newer registration takes over its id.
@@ -17,6 +17,7 @@ import signal
 import socket
 from collections.abc import Sequence
 from pathlib import Path
+from time import monotonic
 from typing import Any, Final, TypeVar
 
 import click
@@ -27,6 +28,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
 from waypost._cli.options import Word, address_option, duration, json_option, pair
 from waypost._cli.register import child
+from waypost._cli.register.load import ProgramLoad
 from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client.check import complete_checks
@@ -49,6 +51,10 @@ PROBE_S: Final = 1.0
 Shutdown waits for this check, so the timeout is short.
 """
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
+_ENDED_EARLY: Final = (
+    "The program exited before the drain was complete, so requests may have failed. Send stop "
+    "signals only to 'waypost register' (with systemd, set KillMode=mixed)."
+)
 _T = TypeVar("_T")
 
 
@@ -97,9 +103,11 @@ def _json_file(path: str) -> dict[str, Any]:
     "--drain",
     "drain_s",
     type=duration,
-    default="10s",
+    # Generated responses are long, so use most of the 30 seconds that Kubernetes allows.
+    default="25s",
     show_default=True,
-    help="On shutdown, how long to wait for consumers to confirm the drain.",
+    help="On shutdown, how long to wait for consumers to confirm the drain and for the program's "
+    "requests in flight to finish.",
 )
 @click.option(
     "--linger",
@@ -107,7 +115,7 @@ def _json_file(path: str) -> dict[str, Any]:
     type=duration,
     default="500ms",
     show_default=True,
-    help="How long the program keeps running after the drain, to serve requests in flight and "
+    help="The minimum time that the program keeps running after the drain, to serve "
     "clients that poll (see docs/operations.md).",
 )
 @click.option(
@@ -154,8 +162,8 @@ def _json_file(path: str) -> dict[str, Any]:
     "--load-from",
     metavar="PATH",
     default="",
-    help="The path of the vLLM or SGLang metrics, such as /metrics. Instances with long "
-    "queues then receive less traffic.",
+    help="The path of the llama.cpp, vLLM or SGLang metrics, such as /metrics. Instances with "
+    "long queues then receive less traffic, and a shutdown waits until the queue is empty.",
 )
 @address_option
 @json_option
@@ -246,9 +254,9 @@ class _Provider:
         ``details`` contains the keyword arguments for ``Registry.register``, plus the ``load_from``
         option.
         """
-        self._load_from: str = details.pop("load_from")
         self._name = name
         self._details = details
+        self._load = ProgramLoad(*self._address, details.pop("load_from"))
         self._drain_s = drain_s
         self._is_json = is_json
         self._signals: asyncio.Queue[int] = asyncio.Queue()
@@ -320,6 +328,8 @@ class _Provider:
                 waiting.add(task)
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if self._program is not None and self._program.ended.done():
+                if signalled.done():
+                    warn(_ENDED_EARLY)
                 break
             if signalled.done():
                 await _cancelled(task)
@@ -345,6 +355,7 @@ class _Provider:
         """Register the instance and wait until the registration ends."""
         if self._program is not None:
             await self._wait_for_port()
+        await self._load.wait_until_loaded()
         registration = self._registration = await self._register(registry)
         log_events()
         instance = registration.instance
@@ -364,19 +375,14 @@ class _Provider:
             # exits.
             self._registration = None
             return exits.OK
-        reporting = asyncio.create_task(self._report_load(registry, instance))
+        self._load.host = instance.host
+        reporting = asyncio.create_task(self._load.report(registry, instance))
         try:
             if (error := await registration.ended()) is not None:
                 raise error
         finally:
             await _cancelled(reporting)
         return exits.OK
-
-    async def _report_load(self, registry: waypost.Registry, instance: waypost.Instance) -> None:
-        if self._load_from:
-            from waypost.integrations._inbound.model_servers import report_model_load
-
-            await report_model_load(registry, instance, self._load_from)
 
     @property
     def _address(self) -> tuple[str, int]:
@@ -421,11 +427,15 @@ class _Provider:
         signal arrives while the program is shutting down, the program is killed.
         """
         second = asyncio.create_task(self._signals.get())
-        if self._registration is not None:
-            draining = asyncio.create_task(self._drain(registry, self._registration))
-            await asyncio.wait({draining, second}, return_when=asyncio.FIRST_COMPLETED)
-            await _cancelled(draining)
+        draining = asyncio.create_task(self._finish_requests(registry))
+        waiting: set[asyncio.Future[Any]] = {draining, second}
         if self._program is not None:
+            waiting.add(self._program.ended)
+        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        await _cancelled(draining)
+        if self._program is not None and self._program.ended.done():
+            warn(_ENDED_EARLY)
+        elif self._program is not None:
             if second.done():
                 number = second.result()
                 second = asyncio.create_task(self._signals.get())
@@ -435,6 +445,13 @@ class _Provider:
                 self._program.kill()
             await self._program.ended
         second.cancel()
+
+    async def _finish_requests(self, registry: waypost.Registry) -> None:
+        deadline_s = monotonic() + self._drain_s + self._linger_s
+        if self._registration is not None:
+            await self._drain(registry, self._registration)
+        if self._program is not None:
+            await self._load.wait_until_idle(deadline_s)
 
     async def _drain(self, registry: waypost.Registry, registration: waypost.Registration) -> None:
         try:
