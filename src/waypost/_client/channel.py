@@ -21,6 +21,7 @@ from typing import Final, Protocol
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import Failover, describe_failures, unreachable
 from waypost._client.host_names import server_names
+from waypost._client.node_tls import WrongRegistry
 from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
@@ -97,6 +98,8 @@ class Channel:
         self._has_connected = False
         self._refusal: Unauthenticated | None = None
         """The error from the last connection attempt, if the node rejected the token."""
+        self.refusal: Unavailable | None = None
+        """The latest rejection of the connection string since the last successful connection."""
         self._is_closed = False
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -233,6 +236,8 @@ class Channel:
             except WaypostError as error:
                 self._failover.failed(attempt.address, str(error))
                 self._refusal = error if isinstance(error, Unauthenticated) else None
+                if isinstance(error, Unauthenticated | WrongRegistry):
+                    self.refusal = error
                 log.debug("%s: %s", attempt.address, error)
                 self._notify_waiters()
             else:
@@ -328,7 +333,7 @@ class Channel:
         self._learn(connection)
         self._warn_of_end(connection.welcome.token_left_ms)
         self._has_connected = True
-        self._refusal = None
+        self._refusal = self.refusal = None
         log.info("Connected to the registry at %s.", connection.address)
         self._listener.connected(connection)
         self._notify_waiters()

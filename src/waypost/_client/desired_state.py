@@ -18,7 +18,7 @@ Invariants:
 This module performs no I/O and reads no clock.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -58,6 +58,7 @@ class DesiredInstance:
     __slots__ = (
         "acknowledged",
         "checks",
+        "denial",
         "error",
         "has_been_sent",
         "health",
@@ -110,6 +111,8 @@ class DesiredInstance:
         self.has_been_sent = False
         self.is_denial_final = False
         """Whether a missing grant ends the registration, instead of leaving it pending."""
+        self.denial: WaypostError | None = None
+        """The error for a missing grant, while the client keeps retrying."""
         self.state: RegistrationState = "pending"
         self.error: WaypostError | None = None
         """The error that ended the registration, if any."""
@@ -189,10 +192,11 @@ class DesiredState:
                 desired.why_unable = why
                 desired.version += 1
 
-    def located(self, host: str) -> None:
-        """Assign ``host`` to all instances that were registered without a host."""
+    def located(self, host_for: Callable[[int], str]) -> None:
+        """Assign ``host_for(port)`` to each instance that was registered without a host."""
         for desired in self._instances.values():
             if desired.instance.host == HOST_TO_FIND:
+                host = host_for(desired.instance.port)
                 desired.instance = msgspec.structs.replace(desired.instance, host=host)
 
     def assume(self, desired: DesiredInstance, health: Health, why: str) -> None:
@@ -283,7 +287,7 @@ class DesiredState:
         desired = due.desired
         if desired.under_way is not due:
             return False  # The command was abandoned in the meantime.
-        desired.under_way = None
+        desired.under_way = desired.denial = None
         if isinstance(outcome, Refused):
             return self._refused(due, outcome)
         if isinstance(due.command, Deregister):

@@ -20,6 +20,10 @@ With asyncio's default of 30 s, closing the client could take too long.
 """
 
 
+class WrongRegistry(Unavailable):
+    """The node's certificate does not match the fingerprint of the connection string."""
+
+
 async def connect_to_node(
     protocol: asyncio.Protocol, addresses: Sequence[str], port: int, fingerprint: str = ""
 ) -> None:
@@ -53,7 +57,10 @@ async def connect_to_node(
             "secret."
         ) from error
     shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    check_node(shown, fingerprint)
+    try:
+        check_node(shown, fingerprint)
+    except Unavailable as error:
+        raise WrongRegistry(error.message) from None
 
 
 @cache

@@ -24,6 +24,7 @@ from waypost._client.arguments import (
 )
 from waypost._client.check import Check, checks_for
 from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, RegistrationState
+from waypost._client.own_host import default_host
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
@@ -225,6 +226,11 @@ class Registration:
             log.warning("The update of %s will be sent later. %s", self._desired.instance.id, error)
 
 
+def refusal_of(registration: Registration) -> WaypostError | None:
+    """Return the error with which the registry refuses an instance. For internal use only."""
+    return registration._session.refusal(registration._desired)  # pyright: ignore[reportPrivateUsage]
+
+
 class PendingRegistration:
     """The result of ``Registry.register``. Await it, or use it in ``async with``.
 
@@ -408,7 +414,8 @@ class RegistrationRequest:
         instance = self._instance
         connection = self._session.channel.connection
         if self._host is None and connection is not None:
-            instance = msgspec.structs.replace(instance, host=connection.local_host)
+            host = default_host(connection, instance.port)
+            instance = msgspec.structs.replace(instance, host=host)
         if self._id is None:
             instance = msgspec.structs.replace(instance, id=made_up_id(instance))
         return validate_instance(instance)

@@ -156,7 +156,8 @@ class Registry:
             service: The service name, such as "orders" or "team-a/orders".
             port: The port that consumers connect to.
             host: The host name or IP address that consumers connect to. Defaults to the local
-                address of the connection to the registry.
+                address of the connection to the registry. On the machine of a node that serves
+                other machines, the default is that node's advertised host.
             id: The instance id. Defaults to a generated, unique id. Registering an existing id
                 supersedes the previous registration.
             weight: The share of traffic relative to other instances, from 0 to 65535, for the

@@ -24,6 +24,7 @@ from waypost._client.desired_state import (
     error_of,
 )
 from waypost._client.live_views import LiveViews
+from waypost._client.own_host import default_host
 from waypost._client.request_sender import RequestSender
 from waypost._client.thread import ClientLoop
 from waypost._client.write_sender import WriteSender, Written
@@ -83,6 +84,7 @@ class ClientSession:
         """The session's TTL and grace period, or None until an instance with a TTL is registered.
         """
         self._is_attached = False
+        self._attach_denial: Denied | None = None
         self._attaching: asyncio.Task[None] | None = None
         self._connection: Connection | None = None
         self._is_careful = False
@@ -174,6 +176,13 @@ class ClientSession:
             await self._changed.wait()
         return desired.error
 
+    def refusal(self, desired: DesiredInstance) -> WaypostError | None:
+        """Return the error with which the registry refuses an instance or the token, if any.
+
+        An outage neither causes nor ends a refusal.
+        """
+        return desired.error or self.channel.refusal or desired.denial or self._attach_denial
+
     def pause_process(self, is_still: bool) -> None:
         """Report that the application's event loop is blocked, or that it has recovered."""
         if is_still:
@@ -245,7 +254,7 @@ class ClientSession:
         if connection.welcome.cluster != self._cluster:
             self._cluster = connection.welcome.cluster
             self.desired_state.forgotten()
-        self.desired_state.located(connection.local_host)
+        self.desired_state.located(partial(default_host, connection))
         self._connection = connection
         connection.on_moved = partial(self._moved, connection)
         connection.on_superseded = self._superseded
@@ -321,10 +330,12 @@ class ClientSession:
                 raise error_of(outcome)
         except WaypostError as error:
             self._attaching = None
+            if isinstance(error, Denied):
+                self._attach_denial = error
             if connection.is_open:
                 self._retry.later(error)
             return
-        self._attaching = None
+        self._attaching = self._attach_denial = None
         self._retry.succeeded()
         self._is_attached = lease_ms == self._lease_ms
         self.desired_state.attached(attached.revision, _by_key(attached.holds))
@@ -369,6 +380,7 @@ class ClientSession:
             # Keep retrying, because an admin may grant the permission later. Move this instance to
             # the back of the queue so that it does not block the others.
             self.desired_state.postpone(due.desired)
+            due.desired.denial = error
             self._retry.later(error)
         elif isinstance(error, Invalid | Denied):
             self._is_careful = True

@@ -193,6 +193,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     stale_ms: int = 0
     """The age of the node's data if the node has no quorum, and otherwise 0."""
+    public_host: str = ""
+    """The host at which other machines reach the node, if the client connects over loopback."""
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -697,9 +699,11 @@ def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
     fields.
     """
     fields = msgspec.structs.astuple(value)
-    if isinstance(value, Welcome) and not value.stale_ms:
-        fields = fields[:-1] if value.sites else fields[:-2]
-    return fields if fields[-1] else fields[:-1]
+    # A ``Welcome`` originally ended with ``leader``, and a ``Change`` has one optional field.
+    count_min = 8 if isinstance(value, Welcome) else len(fields) - 1
+    while len(fields) > count_min and not fields[-1]:
+        fields = fields[:-1]
+    return fields
 
 
 encode = msgspec.msgpack.Encoder().encode

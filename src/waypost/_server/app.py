@@ -6,6 +6,7 @@ event loop, for tests and for programs that do not use asyncio.
 
 import asyncio
 import logging
+import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
@@ -220,6 +221,7 @@ class Server:
             advertised, _ = split_host_port(address)
             settings = NodeSettings(
                 address="" if advertised in _ALL_ADDRESSES else address,
+                public_host=_public_host(config.host, advertised),
                 keys_bytes_max=config.keys_bytes_max,
                 runs_scripts=config.check_scripts,
                 has_users_certificate=config.tls_files is not None,
@@ -318,6 +320,18 @@ class Server:
                 lambda: [Metric(name, "gauge", help_, [({}, round(certificate.left_s()))])]
             )
             self.node.problems.add(certificate.problems)
+
+
+def _public_host(listen_host: str, advertised: str) -> str:
+    """Return the host at which other machines reach this machine, or "" if none is known."""
+    from waypost._server.api.http_server.hosts import main_address_of_this_machine
+
+    if is_loopback(listen_host) or is_loopback(advertised):
+        return ""
+    # The machine's own name is only the default of --advertise, and often does not resolve.
+    if advertised in (*_ALL_ADDRESSES, socket.gethostname()):
+        return main_address_of_this_machine() or socket.gethostname()
+    return advertised
 
 
 def _certificate_names(config: ServerConfig) -> set[str]:

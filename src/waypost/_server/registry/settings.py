@@ -20,6 +20,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The data directory, or empty for an in-memory node. ``open_node`` sets this field."""
     address: str = ""
     """The ``host:port`` that other machines use to connect to this node, or empty if unknown."""
+    public_host: str = ""
+    """The host of the providers on this machine, or empty if the node listens only on loopback."""
     keys_bytes_max: int = KEYS_BYTES_MAX
     """The size limit of the key-value store."""
     runs_scripts: bool = False

@@ -7,7 +7,8 @@ from aiohttp import web
 
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
+from waypost.integrations._inbound.own_address import PROBE_PATH
+from waypost.integrations._inbound.readiness import readiness_response
 
 
 def measure(app: web.Application, meter: LoadMeter) -> None:
@@ -17,7 +18,8 @@ def measure(app: web.Application, meter: LoadMeter) -> None:
     @web.middleware
     async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
         if request.path == PROBE_PATH:
-            return web.Response(headers={PROBE_HEADER: "1"})
+            status, headers, body = readiness_response()
+            return web.Response(status=status, headers=headers, body=body)
         measured = running[id(request.writer)] = MeasuredRequest(meter)
         try:
             response: web.StreamResponse = await handler(request)

@@ -12,7 +12,8 @@ from typing import Any
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, AddressSearch
+from waypost.integrations._inbound.own_address import PROBE_PATH, AddressSearch
+from waypost.integrations._inbound.readiness import readiness_response
 
 log = logging.getLogger("waypost.integrations")
 
@@ -43,8 +44,9 @@ class MeasuredWsgi(_MeasuredApp):
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
         if environ.get("PATH_INFO") == PROBE_PATH:
-            start_response("200 OK", [(PROBE_HEADER, "1"), ("content-length", "0")])
-            return [b""]
+            status, headers, text = readiness_response()
+            start_response(f"{status.value} {status.phrase}", headers)
+            return [text]
         request = MeasuredRequest(self._meter)
 
         def start(status: str, *more: Any, **named: Any) -> Any:
@@ -132,9 +134,10 @@ class MeasuredAsgi(_MeasuredApp):
         if scope["type"] != "http":
             await self._app(scope, receive, send)
         elif scope["path"].endswith(PROBE_PATH):
-            headers = [(PROBE_HEADER.encode(), b"1"), (b"content-length", b"0")]
-            await send({"type": "http.response.start", "status": 200, "headers": headers})
-            await send({"type": "http.response.body"})
+            status, headers, text = readiness_response()
+            raw = [(name.encode(), value.encode()) for name, value in headers]
+            await send({"type": "http.response.start", "status": status.value, "headers": raw})
+            await send({"type": "http.response.body", "body": text})
         else:
             await self._request(scope, receive, send)
 

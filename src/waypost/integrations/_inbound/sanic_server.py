@@ -8,7 +8,8 @@ from sanic import HTTPResponse
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
+from waypost.integrations._inbound.own_address import PROBE_PATH
+from waypost.integrations._inbound.readiness import readiness_response
 
 _ROUTE_NAME: Final = "waypost_ready"
 _FIRST: Final = 1_000_000
@@ -69,4 +70,5 @@ def hook_sanic(app: Any, server: AsyncServer) -> Callable[[Any, Any], Awaitable[
 def _respond_to_probe(request: Any) -> HTTPResponse | None:
     if request.path != PROBE_PATH:
         return None
-    return HTTPResponse(headers={PROBE_HEADER: "1"})
+    status, headers, body = readiness_response()
+    return HTTPResponse(body, status.value, dict(headers))

@@ -10,6 +10,7 @@ Registration problems never prevent the server from starting, and delay its shut
 import asyncio
 import logging
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic, sleep
@@ -27,9 +28,10 @@ from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
 from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import Flag, refuse_eventlet, start_thread
-from waypost._client.registration import Registration, request_of
+from waypost._client.registration import Registration, refusal_of, request_of
 from waypost._client.registry import Registry, core_of
 from waypost._client.thread import client_loop_of
+from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import (
@@ -37,6 +39,7 @@ from waypost.integrations._inbound.own_address import (
     has_unaccepted_connections,
     is_listening,
 )
+from waypost.integrations._inbound.readiness import Readiness, required
 from waypost.integrations._inbound.workers import (
     SharedInstance,
     SoleWorker,
@@ -44,7 +47,7 @@ from waypost.integrations._inbound.workers import (
     join_workers,
 )
 from waypost.integrations._options import HookOptions, check_options
-from waypost.model import HEALTHS, LoadReport, validate_service
+from waypost.model import HEALTHS, Instance, LoadReport, validate_service
 
 log = logging.getLogger("waypost.integrations")
 
@@ -121,6 +124,8 @@ class ServerRegistration:
         self._drains = False
         self._registration: Registration | None = None
         self._instance_id = ""
+        self._readiness = Readiness()
+        self._is_announced = False
         self.on_look: Callable[[], None] = lambda: None
         """A callback that runs periodically while the server is serving."""
         self.why_unable: Callable[[], str] = lambda: ""
@@ -154,6 +159,8 @@ class ServerRegistration:
                 workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
                 self._live(Registry(open_core(options, program)), found, workers)
 
+        self._readiness.verdict = "unknown"
+        required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
         self._is_searching, self._why_unable = find is not None, ""
         self._has_ended, self._pid = start_thread(run, f"waypost {self.name}"), os.getpid()
@@ -169,6 +176,7 @@ class ServerRegistration:
                 self._stopping.set()
             if not self._is_searching:  # A probe of another program's port must not delay the exit.
                 self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
+        required.discard(self._readiness)
 
     def finish_requests(self) -> None:
         """Block until this process has no running request, or until ``FINISH_S`` has passed."""
@@ -196,7 +204,7 @@ class ServerRegistration:
         try:
             options = connect_options(self._address)
         except Invalid as error:
-            log.error("%s is running but could not be registered. %s", self.name, error)
+            self._refused(error)
             return None
         return options if options.static is None else None
 
@@ -231,7 +239,7 @@ class ServerRegistration:
                 self._stopping.wait(LOOK_S)
             may_go_on = self._leave(registry, found, workers)
         except WaypostError as error:
-            log.error("%s is running but could not be registered. %s", self.name, error)
+            self._refused(error)
         finally:
             with suppress(WaypostError):  # The client may already be closed at exit.
                 core = core_of(registry)
@@ -243,13 +251,40 @@ class ServerRegistration:
             request = request_of(registry.register(self.name, **self._completed(found)))
             if (before := workers.read()) is not None:
                 request.go_on_from(before.id, before.incarnation)
+            # A takeover from another worker is not a new registration.
+            self._is_announced = before is not None and before.incarnation > 0
             self._registration = client_loop_of(registry).wait(request.start())
         shared = workers.read()
         if self._registration is not None:
             instance = self._registration.instance
-            if shared != (own := SharedInstance(instance.id, instance.incarnation, os.getpid())):
+            if (refusal := refusal_of(self._registration)) is not None:
+                self._refused(refusal)
+            elif self._registration.state == "registered":
+                self._announce(instance)
+            own = SharedInstance(instance.id, instance.incarnation, os.getpid(), bool(refusal))
+            if shared != own:
                 workers.note(shared := own)
         self._instance_id = "" if shared is None else shared.id
+        if shared is not None:
+            self._readiness.verdict = "refused" if shared.is_refused else "not_refused"
+
+    def _refused(self, error: WaypostError) -> None:
+        if self._readiness.verdict != "refused":
+            log.error("%s is running but could not be registered. %s", self.name, error)
+        self._readiness.verdict, self._is_announced = "refused", False
+        required.add(self._readiness)
+
+    def _announce(self, instance: Instance) -> None:
+        if self._is_announced:
+            return
+        self._is_announced = True
+        address = join_host_port(instance.host, instance.port)
+        line = f"Waypost registered {instance.service}/{instance.id} at {address}."
+        # Most servers configure only their own loggers, and Python then hides INFO records.
+        if log.hasHandlers():
+            log.info(line)
+        elif sys.stderr is not None:
+            sys.stderr.write(f"{line}\n")
 
     def _report_health(self, registry: Registry) -> None:
         if (why := self.why_unable()) != self._why_unable:

@@ -37,6 +37,7 @@ class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int
     registrar: int
     """The process id of the worker that keeps the instance registered."""
+    is_refused: bool = False
 
 
 class SoleWorker:

@@ -19,6 +19,7 @@ from typing import Final
 
 from starlette.types import Scope
 
+from waypost._protocol.ip import is_loopback
 from waypost._server.api.http_server.errors import UnknownHost
 
 log = logging.getLogger("waypost.api.http")
@@ -111,6 +112,18 @@ def addresses_of_this_machine() -> set[str]:
                 result = ioctl(sock, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
                 found.add(socket.inet_ntoa(result[20:24]))
     return found
+
+
+def main_address_of_this_machine() -> str:
+    """Return the IPv4 address of the default route or of the only interface, or "" if unclear."""
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.connect(("192.0.2.1", 9))  # This only looks up the route, and sends no packet.
+        return str(sock.getsockname()[0])
+    with suppress(ImportError):
+        addresses = [each for each in addresses_of_this_machine() if not is_loopback(each)]
+        if len(addresses) == 1:
+            return addresses[0]
+    return ""
 
 
 def _bare(host: str) -> str:

@@ -44,6 +44,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import SEVERITIES, CheckState, validate_checks
+from waypost._protocol.ip import is_loopback
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
@@ -523,6 +524,7 @@ class RequestHandler:
             0 if self._principal is None else self._node.left_ms(self._principal.until_ms),
             self._reads.site_names,
             self._node.age_ms if self._node.is_cut_off else 0,
+            self._node.settings.public_host if is_loopback(self._client_address) else "",
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 

@@ -1,0 +1,54 @@
+"""Choose the host of an instance that is registered without one.
+
+The local address of the connection to the registry is normally reachable by consumers. On a node's
+own machine, that address is loopback, so the node names the machine's public host instead.
+"""
+
+import logging
+import socket
+from contextlib import suppress
+from typing import Final
+
+from waypost._client.connection import Connection
+from waypost._client.host_names import is_ip_address
+
+log = logging.getLogger("waypost.client")
+
+_OTHER_LOOPBACK: Final = "127.0.0.2"
+"""An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1."""
+_CONNECT_S: Final = 0.1
+"""The timeout for a connection over loopback, which the kernel accepts or refuses immediately."""
+
+
+def default_host(connection: Connection, port: int) -> str:
+    """Return the host at which consumers can reach a port of this machine."""
+    local, public = connection.local_host, connection.welcome.public_host
+    if not public or local not in ("127.0.0.1", "::1"):
+        return local
+    is_loopback_only = _accepts(local, port) and not _accepts(_OTHER_LOOPBACK, port)
+    if not is_loopback_only and _may_be_local(public):
+        return public
+    log.warning(
+        "Port %d is registered at the loopback address %s, so other machines cannot reach it. "
+        "Listen on an address that they can reach, and pass it as the host.",
+        port,
+        local,
+    )
+    return local
+
+
+def _accepts(host: str, port: int) -> bool:
+    with suppress(OSError), socket.create_connection((host, port), _CONNECT_S):
+        return True
+    return False
+
+
+def _may_be_local(host: str) -> bool:
+    """Return False for an IP address of another machine, as when the node is behind a tunnel."""
+    if not is_ip_address(host):
+        return True
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.bind((host, 0))
+        return True
+    return False
