@@ -575,8 +575,7 @@ class ServiceConsumer:
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName = policy
         self._chosen: dict[str, _Choice] = {}
-        # Disable hedging. In blocking code, hedging aborts a slow request to try another provider,
-        # which would cut the request short before the caller's own timeout expires.
+        # Disable hedging, because these clients cannot interrupt an attempt that has lost.
         self._router = router_of(Balancer(hedge=math.inf))
         self._http = _Http()
         self._lock = threading.Lock()

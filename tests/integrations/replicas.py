@@ -34,6 +34,8 @@ class Replicas:
         self.go_on = asyncio.Event()
         self.rejects_connections = False
         self.accepted = 0
+        self.deaf = 0
+        """The number of upcoming connections from which nothing is read."""
 
     def balancer(self, **options: Any) -> waypost.Balancer:
         addresses = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -43,6 +45,9 @@ class Replicas:
         self.connections[asyncio.current_task()] = port = writer.get_extra_info("sockname")[1]
         self.accepted += 1
         with suppress(EOFError, OSError, asyncio.CancelledError):
+            if self.deaf:
+                self.deaf -= 1
+                await asyncio.Future()
             while not self.rejects_connections:
                 head = (await reader.readuntil(b"\r\n\r\n")).lower()
                 length = re.search(rb"content-length: (\d+)", head)
@@ -75,6 +80,9 @@ class Replicas:
             await self.go_on.wait()
             writer.write(b"1\r\nb\r\n0\r\n\r\n")
             return
+        if fault.startswith("waits"):  # "waits 502" responds with that status afterwards.
+            await self.go_on.wait()
+            fault = fault.removeprefix("waits").strip()
         await asyncio.sleep({"hangs": 60, "slow": 0.4}.get(fault, 0))
         status = f"{fault} Told" if fault[:3].isdigit() else "200 OK"
         if "/" in fault:

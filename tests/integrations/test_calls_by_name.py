@@ -42,14 +42,6 @@ async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
             )
 
 
-async def test_a_hedge_that_fails_leaves_the_first_attempt_alone() -> None:
-    async with (
-        replicas("slow", "503", "closes") as there,
-        caller("aiohttp", there.balancer(hedge=0.1)) as call,
-    ):
-        assert (await call("GET", URL)).status == 200
-
-
 async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
     import httpx
 

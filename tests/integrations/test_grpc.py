@@ -25,7 +25,9 @@ async def servers(*faults: str, dead: int = 0, tls: Any = None) -> AsyncIterator
         fault = there.faults.pop(0) if there.faults else ""
         if fault == "hangs":
             await asyncio.Future()
-        if fault:
+        if fault == "waits":
+            await there.go_on.wait()
+        elif fault:
             await context.abort(StatusCode[fault], "failed to connect to all addresses, further on")
         context.set_trailing_metadata([("own", "kept")])
         return request
@@ -85,7 +87,8 @@ async def test_only_an_idempotent_call_that_failed_is_sent_again(
     kind: str, path: str, fault: str, sent: int
 ) -> None:
     async with servers(fault) as there:
-        outcome = await call(kind, there.balancer(idempotent=["*/Get"]), path)
+        balancer = there.balancer(idempotent=["*/Get"], hedge=0.3 if fault == "hangs" else 60)
+        outcome = await call(kind, balancer, path)
 
         assert outcome == (b"x" if sent == 2 else StatusCode[fault])
         assert len(there.bodies) == sent

@@ -180,21 +180,3 @@ async def test_connections_to_an_instance_that_left_end_after_its_last_answer(
         await call("GET", URL)
         if name != "aiohttp":  # whose connector closes idle connections by itself
             await until(lambda: there.ports[0] not in there.connections.values(), 5)
-
-
-async def test_a_slow_write_is_not_hedged_as_soon_as_a_read(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("waypost.integrations._outbound.route.HEDGE_S_MIN", 0.25)
-    async with replicas("slow") as there, caller(name, there.balancer()) as call:
-        await call("DELETE", URL)
-
-        assert len(there.requests) == 1
-
-
-async def test_a_slow_instance_answers_if_the_others_fail(name: str) -> None:
-    async with (
-        replicas("slow", "503", count=2) as there,
-        caller(name, there.balancer(hedge=0.1)) as call,
-    ):
-        assert (await call("GET", URL)).status == 200

@@ -148,11 +148,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             or router.may_repeat(request.method, url.path, request.headers)
         )
         super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
-        # Use the session's timeout, because aiohttp does not expose per-request timeouts to
-        # middleware.
-        total_s = request.session.timeout.total
-        if total_s and total_s / 2 < self._hedge_s < inf:
-            self._hedge_s = total_s / 2
+        if self.may_hedge:
+            self.total_s = (_timeout_of(handler) or request.session.timeout).total or inf
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
@@ -236,6 +233,23 @@ def _keep_tls(response: Any, host: str) -> None:
         headers["Location"] = with_scheme(headers["Location"], host, "https")
         # The headers are read-only, and aiohttp caches the property that returns them.
         response._headers = response._cache["headers"] = type(response.headers)(headers)
+
+
+def _timeout_of(handler: Any) -> aiohttp.ClientTimeout | None:
+    """Return the timeout of the request that ``handler`` sends, or None if it cannot be found.
+
+    aiohttp does not pass the timeout to middlewares, but its last handler is a closure over it.
+    """
+    while code := getattr(handler, "__code__", None):
+        names = code.co_freevars
+        if "real_timeout" in names:
+            timeout: aiohttp.ClientTimeout
+            timeout = handler.__closure__[names.index("real_timeout")].cell_contents
+            return timeout
+        if "next_h" not in names:
+            break
+        handler = handler.__closure__[names.index("next_h")].cell_contents
+    return None
 
 
 @lru_cache(1_024)

@@ -182,9 +182,6 @@ class _RequestsCall(Urllib3Call[requests.Response]):
     ) -> None:
         self._pools, self._request, self._options = pools, request, options
         self.needs_tls = (request.url or "").startswith("https:")
-        # Don't hedge a streaming request. Hedging shortens the read timeout, which would then also
-        # apply while the caller reads the body.
-        self.may_cut_short = not options["stream"]
         super().__init__(router, route, request.method or "", path, request.headers, request.body)
 
     def send(self, endpoint: Endpoint, limit_s: float) -> requests.Response:

@@ -183,7 +183,6 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         self._pool, self._method, self._url = pool, method, url
         self.needs_tls = pool.scheme == "https"
         self._timeout, self._options = timeout, options
-        self.may_cut_short = options.get("preload_content", True)
         super().__init__(
             pool.router, pool.route, method, url, options["headers"], options.get("body")
         )

@@ -3,18 +3,17 @@
 import asyncio
 from abc import abstractmethod
 from contextvars import copy_context
-from math import inf
 from time import monotonic
 from typing import Any, TypeVar, cast
 
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import FINAL_OUTCOMES, BalancedCall
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
+from waypost.integrations._outbound.hedged_call import LOOK_S, HedgedCall
 
 _R = TypeVar("_R")
 
 
-class AsyncCall(BalancedCall[_R]):
+class AsyncCall(HedgedCall[_R]):
     """A load-balanced call for asyncio client libraries.
 
     The original request and its retries run in the calling task. A hedged request runs concurrently
@@ -31,18 +30,14 @@ class AsyncCall(BalancedCall[_R]):
         return
 
     async def run(self) -> _R:
-        timer, begin_hedge = None, self._begin_hedge
-        if self._hedge_s < inf:
+        timer, check = None, self._check
+        if self.may_hedge:
             timer, loop = self.route.timer, asyncio.get_running_loop()
             if timer is None or timer.loop is not loop:
                 timer = self.route.timer = HedgeTimer(loop)
             self._timer = timer
             self._waiter, self._context = asyncio.current_task(loop), copy_context()
-            timer.due[begin_hedge] = due_s = self._began_s + self._hedge_s
-            if self.ends_s < inf:
-                timer.due[begin_hedge] = due_s = min(due_s, (self._began_s + self.ends_s) / 2)
-            if due_s < timer.wakes_s:
-                timer.wake_at(due_s)
+            timer.add(check, self.first_look_s())
         try:
             response = await self._run_attempts(self.first(), self._first_limit_s)
         except BaseException as error:
@@ -53,76 +48,76 @@ class AsyncCall(BalancedCall[_R]):
             return response if self._hedge is None else await self._settle(self._hedge, response)
         finally:
             if timer is not None:
-                timer.due.pop(begin_hedge, None)
+                timer.due.pop(check, None)
             if self._report is not None:
                 self.finish()
 
-    async def _run_attempts(self, endpoint: Endpoint, limit_s: float) -> _R:
+    async def _run_attempts(self, endpoint: Endpoint, limit_s: float, is_hedge: bool = False) -> _R:
         while True:
             started = self.begin(endpoint)
+            if not is_hedge:
+                self._own, self.waits_since_s = started, monotonic()
             try:
                 response = await self.send(endpoint, limit_s)
             except BaseException as error:
+                if not isinstance(error, Exception) and (is_hedge or self._has_hedge_won):
+                    self.end_lost(started)
+                    raise
                 if (following := self.after_error(started, error)) is None:
                     raise
             else:
+                if is_hedge:
+                    self.note_hedge_response(started)
                 if (following := self.after_response(started, response)) is None:
                     return response
                 await self.discard(response)
             endpoint, limit_s = following, self.limit_s()
 
-    def _begin_hedge(self) -> None:
-        if (endpoint := self.another("failed_after_sending", is_timeout=True)) is not None:
-            self._hedge = asyncio.create_task(
-                self._run_attempts(endpoint, self.limit_s()), context=self._context
-            )
-            self._hedge.add_done_callback(self._interrupt_waiter)
-        # No hedged request was sent. Try again shortly, because the retry budget may have refilled
-        # by then.
-        elif len(self.tried) == 1:
-            self._timer.due[self._begin_hedge] = monotonic() + 0.25
-
-    def _interrupt_waiter(self, hedge: "asyncio.Task[_R]") -> None:
-        if self._is_good(_outcome(hedge)) and self._waiter and not self._waiter.cancelling():
+    def _check(self, _: object = None) -> None:
+        """Start the hedge if it is due, or interrupt the original side if the hedge has won."""
+        if self._waiter is None or self._has_hedge_won:
+            return
+        if self._hedge is None:
+            if isinstance(due := self.look(), Endpoint):
+                self._hedge = asyncio.create_task(
+                    self._run_attempts(due, self.limit_s(), True), context=self._context
+                )
+                self._hedge.add_done_callback(self._check)
+            else:
+                self._timer.add(self._check, due)
+        elif self.hedge_wins(_result(self._hedge)) and not self._waiter.cancelling():
             self._has_hedge_won = True
             self._waiter.cancel()
-
-    def _is_good(self, outcome: _R | BaseException) -> bool:
-        if isinstance(outcome, BaseException):
-            return (
-                isinstance(outcome, Exception)
-                and self.is_response(outcome)
-                and self.classify(outcome) == "client_error"
-            )
-        return self.outcome_of(outcome) in FINAL_OUTCOMES
+        else:
+            self._timer.add(self._check, monotonic() + LOOK_S)
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
-        """Choose between the original and the hedged response, and discard the unused one."""
+        """Choose between the results of the two sides, and discard the unused one."""
         waiter, self._waiter = self._waiter, None
         assert waiter is not None
         is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)
-        # ``_interrupt_waiter`` canceled this task when the hedged request won. Undo that
-        # cancellation, as ``asyncio.timeout`` does.
+        # ``_check`` canceled this task when the hedged request won. Undo that cancellation, as
+        # ``asyncio.timeout`` does.
         if self._has_hedge_won:
             is_cancelled &= waiter.uncancel() > 0
-        is_final = is_cancelled or self._is_good(own)
+        is_final = is_cancelled or self.is_conclusive(own)
         if is_final:
             hedge.cancel()
         taken: Any = None
         try:
             await asyncio.wait([hedge])
-            taken = own if is_final else _outcome(hedge)
+            taken = own if is_final or not self.is_conclusive(_result(hedge)) else _result(hedge)
         finally:
             hedge.cancel()
-            for outcome in (own, _outcome(hedge)):
-                if outcome is not taken and not isinstance(outcome, BaseException):
-                    await self.discard(outcome)
+            for result in (own, _result(hedge)):
+                if result is not taken and not isinstance(result, BaseException):
+                    await self.discard(result)
         if isinstance(taken, BaseException):
             raise taken
         return cast("_R", taken)
 
 
-def _outcome(task: "asyncio.Task[_R]") -> _R | BaseException:
+def _result(task: "asyncio.Task[_R]") -> _R | BaseException:
     if not task.done() or task.cancelled():
         return asyncio.CancelledError()
     return task.exception() or task.result()

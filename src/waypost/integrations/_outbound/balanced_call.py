@@ -1,12 +1,10 @@
-"""Runs one call to a service, including instance selection, retries and hedging.
+"""Runs one call to a service, including instance selection and retries.
 
 Invariants:
 
 - A call that is not idempotent is retried only if nothing was sent.
 - Every attempt that is started is also ended. It lasts until its response body ends.
 - The call returns the response of its last attempt, or raises the client library's error.
-- If a slow attempt is aborted in favor of a hedged request, and no other instance responds, the
-  slow instance is tried again.
 
 This code runs between network waits, when CPU caches are cold and each function call costs about a
 microsecond. The code path for a successful first attempt therefore avoids function calls where it
@@ -43,12 +41,6 @@ CONNECT_S: Final = 2.0
 
 The timeout is long enough for TCP to retransmit one lost SYN packet.
 """
-WRITE_PATIENCE: Final = 10
-"""The factor by which the hedge delay is multiplied for writes.
-
-Hedging a write is risky, because the slow first attempt could still be applied later and overwrite
-a newer write.
-"""
 UNSENT_MAX: Final = 10
 """The maximum number of failed connection attempts per call.
 
@@ -65,7 +57,7 @@ _R = TypeVar("_R")
 
 
 class BalancedCall(ABC, Generic[_R]):
-    """The retry and hedging logic of one call, whose response has the type ``_R``."""
+    """The retry logic of one call, whose response has the type ``_R``."""
 
     status_field = ""
     """The name of the response attribute that holds the HTTP status code.
@@ -76,7 +68,6 @@ class BalancedCall(ABC, Generic[_R]):
     """Whether the caller requires TLS, even from instances that do not declare it."""
     _unsent = 0
     _has_timed_out = False
-    _cut_short: Endpoint | None = None
 
     def __init__(
         self,
@@ -93,11 +84,13 @@ class BalancedCall(ABC, Generic[_R]):
         self.tried: tuple[str, ...] = ()
         self._began_s = now_s = monotonic()
         self.ends_s = self._first_limit_s = inf
-        self._hedge_s = inf
-        if is_idempotent and router.max_attempts > 1 and len(route.service.pool.endpoints) > 1:
-            self._hedge_s = router.hedge_s or (
-                route.hedge_s if is_read else WRITE_PATIENCE * route.hedge_s
-            )
+        self.is_read = is_read
+        self.may_hedge = (
+            is_idempotent
+            and router.max_attempts > 1
+            and router.hedge_s != inf
+            and len(route.service.pool.endpoints) > 1
+        )
         if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
                 router.deadline_s or inf, inf if timeout_s is None else timeout_s
@@ -236,14 +229,10 @@ class BalancedCall(ABC, Generic[_R]):
             started.service.in_flight -= 1
         return None
 
-    def after_error(
-        self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
-    ) -> Endpoint | None:
+    def after_error(self, started: StartedCall, error: BaseException) -> Endpoint | None:
         """Record the exception that an attempt raised, and decide whether to retry.
 
-        Return the instance for the next attempt, or None if the error is final. ``is_hedge`` is
-        True if the attempt's timeout was shortened in order to try a second instance early
-        (hedging).
+        Return the instance for the next attempt, or None if the error is final.
         """
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
@@ -257,17 +246,6 @@ class BalancedCall(ABC, Generic[_R]):
             return None
         self.end(started, outcome, self.name_of(error))
         is_timeout = outcome == "failed_after_sending" and self.is_timeout(error)
-        if is_timeout and is_hedge:
-            self._cut_short = started.endpoint
-            # The attempt failed only because its timeout was shortened for hedging, so retry even
-            # if the retry budget is exhausted.
-            self.route.take_retry()
-            return self._untried() or started.endpoint
-        # The hedged attempt timed out too, so the whole service may be slow. Record the elapsed
-        # time to increase the hedge delay for future calls.
-        if is_timeout and self._cut_short is not None:
-            self.route.note_time(monotonic() - self._began_s)
-            self._cut_short = None
         # A reset may only mean that the server closed an idle keep-alive connection. If there is no
         # other instance, retry the same instance on a new connection.
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
@@ -304,8 +282,7 @@ class BalancedCall(ABC, Generic[_R]):
             return endpoint
         if self._report is not None:
             self._report.gave_up = why
-        endpoint, self._cut_short = self._cut_short, None
-        return endpoint
+        return None
 
     def _was_ejected(self) -> bool:
         """Return True if the most recently tried instance is now ejected, suspect or deregistered.

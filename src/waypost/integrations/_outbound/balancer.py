@@ -62,9 +62,10 @@ class Balancer:
                 default, only the library's own timeouts apply.
             deadline: The time limit for a call including all of its attempts, in seconds.
             hedge: How long an idempotent call waits before it is also sent to a second instance, in
-                seconds. Blocking clients abort the first attempt at that point. The default is
-                twice the slowest recent response time but at least 1 second, and ten times as long
-                for writes. ``math.inf`` disables hedging.
+                seconds. The first attempt stays open, and the first success is used. By default,
+                a read waits twice the slowest recent response time but at least 1 second, and a
+                write is hedged only as a last resort. A number applies to reads and idempotent
+                writes alike. ``math.inf`` disables hedging.
             idempotent: Glob patterns of additional calls that are safe to retry, such as "POST
                 /search*" for HTTP, "/shop.Orders/Get*" for gRPC, or "*" for all calls.
             services: If set, only these hosts and hosts that end in ".waypost" are treated as

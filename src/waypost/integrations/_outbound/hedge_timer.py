@@ -11,28 +11,29 @@ from time import monotonic
 
 
 class HedgeTimer:
-    __slots__ = ("_handle", "due", "loop", "wakes_s")
+    __slots__ = ("_handle", "_wakes_s", "due", "loop")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.due: dict[Callable[[], None], float] = {}
-        """The time at which each callback is due.
-
-        After adding an entry that is due earlier than ``wakes_s``, call ``wake_at`` to reschedule
-        the timer.
-        """
-        self.wakes_s = inf
+        """The time at which each callback is due. Remove an entry to cancel it."""
+        self._wakes_s = inf
         self._handle: asyncio.TimerHandle | None = None
 
-    def wake_at(self, at_s: float) -> None:
+    def add(self, callback: Callable[[], None], at_s: float) -> None:
+        self.due[callback] = at_s
+        if at_s < self._wakes_s:
+            self._wake_at(at_s)
+
+    def _wake_at(self, at_s: float) -> None:
         if self._handle is not None:
             self._handle.cancel()
-        self.wakes_s, self._handle = at_s, self.loop.call_later(at_s - monotonic(), self._wake)
+        self._wakes_s, self._handle = at_s, self.loop.call_later(at_s - monotonic(), self._wake)
 
     def _wake(self) -> None:
-        now_s, self.wakes_s = monotonic(), inf
+        now_s, self._wakes_s = monotonic(), inf
         for callback in [each for each, at_s in self.due.items() if at_s <= now_s]:
             del self.due[callback]
             callback()
         if self.due:
-            self.wake_at(min(self.due.values()))
+            self._wake_at(min(self.due.values()))

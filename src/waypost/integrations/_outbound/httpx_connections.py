@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from waypost._client.host_names import is_ip_address
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
+from waypost.integrations._outbound.httpcore_waits import Sliced
 from waypost.integrations._outbound.reuse import reuse_of
 from waypost.model import Instance
 
@@ -32,9 +33,11 @@ class InstanceTransport:
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.reuse = reuse_of(instance.host, instance.port)
         self.chunks_ended_s = -_FOLLOWS_S
-        if isinstance(transport, module.AsyncBaseTransport) and not is_ip_address(instance.host):
-            pool = transport._pool  # httpx does not pass httpcore's ``network_backend`` option on.
-            core = import_module(module.__name__.replace("httpx", "httpcore"))
+        pool = transport._pool  # httpx does not pass httpcore's ``network_backend`` option on.
+        core = import_module(module.__name__.replace("httpx", "httpcore"))
+        if not isinstance(transport, module.AsyncBaseTransport):
+            pool._network_backend = Sliced(pool._network_backend, core, pool._http2)
+        elif not is_ip_address(instance.host):
             pool._network_backend = _ResolvingBackend(core, pool._network_backend)
 
     def handle_request(self, request: Any) -> Any:

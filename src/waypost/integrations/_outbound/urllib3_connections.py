@@ -1,7 +1,8 @@
 """The connections from urllib3 and requests to instances.
 
-They differ from urllib3's own in three ways: the connect timeout can be shortened without affecting
-uploads, errors before the request are marked, and the rule in ``reuse`` applies.
+They differ from urllib3's own in four ways: the connect timeout can be shortened without affecting
+uploads, errors before the request are marked, the rule in ``reuse`` applies, and they wait in
+slices for hedging.
 """
 
 from contextvars import ContextVar
@@ -13,6 +14,7 @@ from urllib3 import Timeout, connection
 
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.reuse import reuse_of
+from waypost.integrations._outbound.urllib3_waits import SlicedConnection
 
 connect_limit_s: Final = ContextVar("connect_limit_s", default=inf)
 """The time limit for the current attempt's connection, including the TLS handshake.
@@ -78,11 +80,11 @@ class _InstanceConnection(_Base):
 
 
 # These classes have the names of urllib3's classes, because the names appear in error messages.
-class HTTPConnection(_InstanceConnection, connection.HTTPConnection):
+class HTTPConnection(_InstanceConnection, SlicedConnection, connection.HTTPConnection):
     pass
 
 
-class HTTPSConnection(_InstanceConnection, connection.HTTPSConnection):
+class HTTPSConnection(_InstanceConnection, SlicedConnection, connection.HTTPSConnection):
     pass
 
 

@@ -28,6 +28,8 @@ LOOK_S: Final = 0.05
 
 Each poll only reads local memory, so frequent polling is cheap.
 """
+_NO_SIDE_EFFECTS: Final = 1
+"""The ``idempotency_level`` of a method that only reads."""
 Options = Sequence[tuple[str, Any]]
 _PUSHBACK: Final = "grpc-retry-pushback-ms"
 """The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
@@ -118,9 +120,9 @@ class NamedMethod:
         more: dict[str, Any],
     ) -> None:
         self.channel, self.kind = channel, kind
-        self.is_idempotent = kind == "unary_unary" and bool(
-            channel.router.is_idempotent(path) or _is_declared_idempotent(path)
-        )
+        level = _declared_idempotency(path) if kind == "unary_unary" else None
+        self.is_read = level == _NO_SIDE_EFFECTS
+        self.is_idempotent = level is not None and bool(level or channel.router.is_idempotent(path))
         self._arguments = path, codecs, more
 
     def at(self, route: Route, endpoint: Endpoint) -> Any:
@@ -138,13 +140,13 @@ class NamedMethod:
         return method
 
 
-def _is_declared_idempotent(path: str) -> bool:
-    """Return True if the method's ``.proto`` definition sets ``idempotency_level``."""
+def _declared_idempotency(path: str) -> int:
+    """Return the ``idempotency_level`` in the method's ``.proto`` definition, or 0."""
     if pools := sys.modules.get("google.protobuf.descriptor_pool"):
         with suppress(KeyError):
             method = pools.Default().FindMethodByName(path.lstrip("/").replace("/", "."))
-            return bool(method.GetOptions().idempotency_level)
-    return False
+            return int(method.GetOptions().idempotency_level)
+    return 0
 
 
 def _pushback_s(trailers: Any) -> float | None:
@@ -169,7 +171,9 @@ class GrpcCall(BalancedCall[Any]):
     ) -> None:
         self.method, self.request, self.options = method, request, options
         self.needs_tls = method.channel.needs_tls
-        super().__init__(method.channel.router, route, method.is_idempotent, True, timeout_s)
+        super().__init__(
+            method.channel.router, route, method.is_idempotent, method.is_read, timeout_s
+        )
         if method.kind != "unary_unary":  # Apply only the caller's own timeout to streams.
             self.ends_s = inf if timeout_s is None else monotonic() + timeout_s
 

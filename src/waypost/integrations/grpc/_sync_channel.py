@@ -12,7 +12,7 @@ import grpc
 
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balancer import Balancer
-from waypost.integrations._outbound.sync_call import SyncCall
+from waypost.integrations._outbound.sync_call import SyncCall, current_side
 from waypost.integrations.grpc._sub_channels import (
     LOOK_S,
     GrpcCall,
@@ -20,6 +20,7 @@ from waypost.integrations.grpc._sub_channels import (
     NamedMethod,
     Options,
 )
+from waypost.integrations.grpc._watchdog import watch, watchdog
 
 _OnState = Callable[[grpc.ChannelConnectivity], None]
 
@@ -103,6 +104,8 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
 
     def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         start = self.method.at(self.route, endpoint)
+        if side := self.may_hedge and current_side.get():
+            watch(start)
         if self.with_call:
             start = start.with_call
         options = self.options and self.attempt_options()
@@ -111,6 +114,9 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         except grpc.RpcError as error:
             self.note_error(error, endpoint)
             raise
+        finally:
+            if side:
+                watchdog.remove(side)
 
     def no_instance(self, why: str) -> Exception:
         return _NoInstanceError(self.code_of_none, why)

@@ -1,0 +1,103 @@
+"""Checks the blocking gRPC calls that may be hedged, and cancels those that have lost the race.
+
+A blocking gRPC call cannot wait in slices, and gRPC's public API cannot cancel it. ``future()``
+could do both, but starts a thread for each call and needs 80% more CPU time. One thread therefore
+runs the checks for all calls, and cancels a call through its handle in gRPC's core.
+"""
+
+import os
+import threading
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+import grpc
+
+from waypost.integrations._outbound.sync_call import LostRace, Side, current_side
+
+_IDLE_S: Final = 10.0
+"""How long the thread waits for another call before it exits, so that it is rarely restarted."""
+
+
+class _Watchdog:
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        self._due: dict[Side, tuple[float, Any]] = {}
+        """The time of the next check, and the handle of the open attempt, for each side."""
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
+        self._wakes_s = inf
+        self._is_running = False
+
+    def add(self, side: Side, handle: Any) -> None:
+        due_s = monotonic() + _check(side, handle)
+        with self._lock:
+            self._due[side] = due_s, handle
+            if not self._is_running:
+                try:
+                    threading.Thread(target=self._run, name="waypost-hedges", daemon=True).start()
+                except RuntimeError:  # The interpreter is exiting, so the call is not hedged.
+                    return
+                self._is_running = True
+            elif due_s < self._wakes_s:
+                self._changed.notify()
+
+    def remove(self, side: Side) -> None:
+        with self._lock:
+            self._due.pop(side, None)
+
+    def _run(self) -> None:
+        with self._lock:
+            try:
+                while self._due or self._wait(monotonic() + _IDLE_S) or self._due:
+                    for side, (due_s, handle) in self._due.items():
+                        if due_s <= monotonic():
+                            self._due[side] = monotonic() + _check(side, handle), handle
+                    if self._due:
+                        self._wait(min(due_s for due_s, _ in self._due.values()))
+            finally:
+                self._is_running = False
+
+    def _wait(self, until_s: float) -> bool:
+        self._wakes_s = until_s
+        return self._changed.wait(until_s - monotonic())
+
+
+def _check(side: Side, handle: Any) -> float:
+    """Check one side of a call, and return the time until its next check."""
+    call, is_hedge = side
+    try:
+        return call.check(is_hedge)
+    except LostRace:
+        handle.cancel(grpc.StatusCode.CANCELLED.value[0], "Another attempt has won.")
+        return _IDLE_S
+
+
+watchdog: Final = _Watchdog()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=watchdog.forget)
+
+
+class _WatchedCore:
+    """A wrapper around a channel of gRPC's core that passes each blocking call to the watchdog."""
+
+    def __init__(self, core: Any) -> None:
+        self._core = core
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._core, name)
+
+    def segregated_call(self, *arguments: Any) -> Any:
+        handle = self._core.segregated_call(*arguments)
+        if (side := current_side.get()) is not None:
+            watchdog.add(side, handle)
+        return handle
+
+
+def watch(method: Any) -> None:
+    """Have the watchdog check the blocking calls of a unary method."""
+    core = getattr(method, "_channel", None)
+    if core is not None and not isinstance(core, _WatchedCore):
+        method._channel = _WatchedCore(core)
