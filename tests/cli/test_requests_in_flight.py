@@ -135,7 +135,7 @@ def test_connection_is_busy_from_request_to_response(host: str) -> None:
 
         client.sendall(b"request")
         accepted.recv(100)
-        assert count_busy(host, port, 0) == 1
+        eventually(lambda: count_busy(host, port, 0) == 1)
 
 
 def test_connections_of_another_address_are_ignored() -> None:
@@ -150,11 +150,11 @@ def test_connections_of_another_address_are_ignored() -> None:
 
 
 def test_request_in_the_same_clock_tick_as_the_previous_response_is_busy() -> None:
-    tied = Connection("", False, 0, 9000, 9000, 9000, segments_received=2, segments_sent=1)
+    tied = Connection("", False, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1)
 
     assert tied.is_busy(4)
-    assert tied._replace(segments_received=1, segments_sent=0).is_busy(4)
-    assert not tied._replace(segments_received=1).is_busy(4)
+    assert tied._replace(segments_sent=1, data_segments_sent=0).is_busy(4)
+    assert not tied._replace(segments_sent=2).is_busy(4)
     assert not tied._replace(acknowledged_ms=8960).is_busy(4)
 
 

@@ -21,7 +21,7 @@ _HEADER: Final = struct.Struct("=IH10x")
 _REQUEST: Final = struct.Struct("=IHH8xBBBxI2s46x")
 _SOCKET: Final = struct.Struct("=BB2x2s2x16s32xII8x")
 _ATTRIBUTE: Final = struct.Struct("=HH")
-_TCP_INFO: Final = struct.Struct("=44xI4xII92xII")
+_TCP_INFO: Final = struct.Struct("=44xI4xII76xI12xII")
 
 
 class Connection(NamedTuple):
@@ -34,8 +34,9 @@ class Connection(NamedTuple):
     sent_ms: int
     received_ms: int
     acknowledged_ms: int
-    segments_received: int
     segments_sent: int
+    data_segments_received: int
+    data_segments_sent: int
 
     def is_busy(self, pause_s: float) -> bool:
         """Return True if a request may be in flight, given the longest pause of a response."""
@@ -43,13 +44,15 @@ class Connection(NamedTuple):
             return self.queued > 0
         if self.sent_ms < pause_s * 1000:
             return True
-        if not self.segments_received or not self.segments_sent:
-            return self.segments_received > 0
+        if not self.data_segments_received or not self.data_segments_sent:
+            return self.data_segments_received > 0
         if self.sent_ms != self.received_ms:
             return self.received_ms < self.sent_ms
         # Both happened in one tick of the kernel's clock (up to 10 ms). The response came last if
-        # the client acknowledged it later, or if there cannot have been a second request.
-        return self.acknowledged_ms >= self.sent_ms and self.segments_received > 1
+        # the client acknowledged it later. Also, the kernel sends one bare acknowledgment for the
+        # first request, and another for any request that has to wait.
+        bare_acknowledgments = self.segments_sent - self.data_segments_sent
+        return self.acknowledged_ms >= self.sent_ms and bare_acknowledgments > 1
 
 
 def count_busy(host: str, port: int, pause_s: float) -> int | None:
