@@ -159,7 +159,8 @@ class ServerRegistration:
                 workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
                 self._live(Registry(open_core(options, program)), found, workers)
 
-        self._readiness.verdict = "unknown"
+        required.discard(self._readiness)  # It may belong to the process that forked this one.
+        self._readiness = Readiness()
         required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
         self._is_searching, self._why_unable = find is not None, ""
