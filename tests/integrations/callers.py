@@ -26,15 +26,18 @@ Call = Callable[..., Awaitable[Response]]
 
 @asynccontextmanager
 async def caller(
-    name: str, balancer: Any = None, *, ca: str = "", timeout: float = 20
+    name: str, balancer: Any = None, *, ca: str = "", timeout: float = 20, is_plain: bool = False
 ) -> AsyncIterator[Call]:
+    """Open a client with Waypost's adapter, or without it if ``is_plain`` is set."""
     library = import_module(name.split(maxsplit=1)[0])
     adapter = getattr(waypost, library.__name__)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if ca:
         tls.load_verify_locations(ca)
     options = {"timeout": timeout, "follow_redirects": True}
-    if name == "aiohttp":
+    if is_plain:
+        client = _plain_client(name, library, timeout)
+    elif name == "aiohttp":
         client = library.ClientSession(
             middlewares=[adapter.balanced(balancer)],
             timeout=library.ClientTimeout(timeout),
@@ -80,6 +83,17 @@ async def caller(
         with client, ThreadPoolExecutor(64) as threads:
             run = partial(asyncio.get_running_loop().run_in_executor, threads)
             yield lambda *arguments: run(contextvars.copy_context().run, blocking, *arguments)
+
+
+def _plain_client(name: str, library: Any, timeout: float) -> Any:
+    if name == "aiohttp":
+        return library.ClientSession(timeout=library.ClientTimeout(timeout))
+    if name == "requests":
+        return library.Session()
+    if name == "urllib3":
+        return library.PoolManager(timeout=timeout)
+    kind = library.AsyncClient if name.endswith("async") else library.Client
+    return kind(timeout=timeout, verify=False)  # Loading the CA bundle is slow.
 
 
 async def _asynchronous(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
