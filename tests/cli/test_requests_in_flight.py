@@ -150,7 +150,9 @@ def test_connections_of_another_address_are_ignored() -> None:
 
 
 def test_request_in_the_same_clock_tick_as_the_previous_response_is_busy() -> None:
-    tied = Connection("", False, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1)
+    tied = Connection(
+        "", False, 0, 9000, 9000, 9000, 3, data_segments_received=2, data_segments_sent=1
+    )
 
     assert tied.is_busy(4)
     assert tied._replace(segments_sent=1, data_segments_sent=0).is_busy(4)

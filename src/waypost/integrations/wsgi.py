@@ -22,7 +22,12 @@ from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     registered_by_master,
 )
-from waypost.integrations._inbound.stop_signal import StopSignal, is_main_thread, signal_main_thread
+from waypost.integrations._inbound.stop_signal import (
+    StopSignal,
+    is_hypercorn,
+    is_main_thread,
+    signal_main_thread,
+)
 from waypost.integrations._inbound.uwsgi_server import register_uwsgi
 from waypost.integrations._inbound.workers import supervisor_id
 from waypost.integrations._options import HookOptions
@@ -75,7 +80,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
 def _register_process(registration: ServerRegistration, port: int | None) -> None:
     def drain() -> None:
         registration.stop(drain=True)
-        if supervisor_id() is None:  # Waitress, gevent and Flask exit without finishing requests.
+        # Waitress, gevent and Flask have no supervisor, and exit without finishing requests.
+        if supervisor_id() is None or is_hypercorn():
             registration.finish_requests()
 
     stop_signal = StopSignal(drain)

@@ -38,9 +38,14 @@ async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
             assert (await anext(watch)).record.health == "draining"
 
 
-async def test_daphne_finishes_a_running_request_before_it_stops() -> None:
+@pytest.mark.parametrize(
+    "command",
+    [COMMANDS["daphne"], "hypercorn main:app --bind 127.0.0.1:8000 --graceful-timeout 0"],
+    ids=["daphne", "hypercorn"],
+)
+async def test_running_request_finishes_before_the_server_stops(command: str) -> None:
     async with (
-        fleet(COMMANDS["daphne"], 1) as there,
+        fleet(command, 1) as there,
         caller("aiohttp", waypost.Balancer(there.client)) as call,
     ):
         (port,) = there.ports

@@ -5,18 +5,15 @@ import atexit
 import sys
 import traceback
 from collections.abc import Callable
-from time import monotonic, sleep
 from typing import Any, Final, cast
 
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import AddressSearch
 from waypost.integrations._inbound.server_registration import (
-    FINISH_S,
-    LOOK_S,
     ServerRegistration,
     registered_by_master,
 )
-from waypost.integrations._inbound.stop_signal import StopSignal
+from waypost.integrations._inbound.stop_signal import StopSignal, is_hypercorn
 from waypost.integrations._options import HookOptions
 
 _TEST_CLIENTS: Final = (
@@ -77,9 +74,8 @@ class AsyncServer:
 
     def _drain(self) -> None:
         self.registration.stop(drain=True)
-        ends_s = monotonic() + FINISH_S
-        while self.cancels_requests and self.meter.has_requests and monotonic() < ends_s:
-            sleep(LOOK_S)
+        if self.cancels_requests or is_hypercorn():
+            self.registration.finish_requests()
 
 
 def _is_started_by_test_client() -> bool:

@@ -135,6 +135,11 @@ def is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
+def is_hypercorn() -> bool:
+    """Return True under hypercorn, which cancels requests 3 seconds after it begins to stop."""
+    return "hypercorn.asyncio.run" in sys.modules or "hypercorn.trio.run" in sys.modules
+
+
 def signal_main_thread(number: int) -> None:
     """Send a signal directly to the main thread.
 
