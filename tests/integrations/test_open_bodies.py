@@ -12,7 +12,7 @@ import pytest
 
 import waypost
 from tests.integrations.callers import caller
-from tests.integrations.replicas import Replicas, replicas, until
+from tests.integrations.replicas import replicas, until
 
 pytestmark = pytest.mark.parametrize(
     "name", ["httpx", "httpx2 async", "requests", "urllib3", "aiohttp"]
@@ -62,15 +62,13 @@ async def streamer(name: str, balancer: waypost.Balancer) -> AsyncIterator[Strea
 class Recorded:
     """The outcomes and times that reach the pool of a service."""
 
-    def __init__(self, there: Replicas, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.balancer = there.balancer()
+    def __init__(self, balancer: waypost.Balancer, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.balancer = balancer
         self.route = self.balancer._router.route_to("orders")
-        self.seconds: list[float] = []
         self._outcomes: list[str] = []
         finish = self.route.service.pool.finish
 
         def note(endpoint: Any, elapsed_ns: int, outcome: str, *more: Any, **named: Any) -> None:
-            self.seconds.append(elapsed_ns / 1e9)
             self._outcomes.append(outcome)
             finish(endpoint, elapsed_ns, outcome, *more, **named)
 
@@ -90,7 +88,7 @@ class Recorded:
 
 async def test_attempt_ends_with_its_body(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with replicas("streams") as there:
-        recorded = Recorded(there, monkeypatch)
+        recorded = Recorded(there.balancer(), monkeypatch)
         async with streamer(name, recorded.balancer) as client:
             response = await client.open()
             assert (recorded.in_flight, recorded.outcomes) == (1, [])
@@ -105,7 +103,7 @@ async def test_broken_body_is_a_failure(
     name: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with replicas(fault) as there:
-        recorded = Recorded(there, monkeypatch)
+        recorded = Recorded(there.balancer(), monkeypatch)
         async with streamer(name, recorded.balancer) as client:
             with pytest.raises(Exception, match=r"(?i)complete|broken|prematurely|ReadError"):
                 response = await client.open()
@@ -118,7 +116,7 @@ async def test_broken_body_is_a_failure(
 
 async def test_closed_body_is_no_failure(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with replicas("streams") as there:
-        recorded = Recorded(there, monkeypatch)
+        recorded = Recorded(there.balancer(), monkeypatch)
         async with streamer(name, recorded.balancer) as client:
             response = await client.open()
             # Another thread could not take the lock, and a finalizer must not wait for it.
@@ -132,7 +130,7 @@ async def test_closed_body_is_no_failure(name: str, monkeypatch: pytest.MonkeyPa
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 async def test_dropped_body_does_not_leak(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with replicas("streams") as there:
-        recorded = Recorded(there, monkeypatch)
+        recorded = Recorded(there.balancer(), monkeypatch)
         async with streamer(name, recorded.balancer) as client:
             await client.open()
             there.go_on.set()
@@ -145,7 +143,7 @@ async def test_overloaded_instance_is_left_and_the_last_response_is_intact(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with replicas("404", *["429"] * 4) as there:
-        recorded = Recorded(there, monkeypatch)
+        recorded = Recorded(there.balancer(), monkeypatch)
         async with caller(name, recorded.balancer) as call:
             assert (await call("GET", URL)).status == 404
             assert (await call("POST", URL)).status == 429

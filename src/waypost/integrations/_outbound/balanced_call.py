@@ -66,6 +66,8 @@ class BalancedCall(ABC, Generic[_R]):
     """
     needs_tls = False
     """Whether the caller requires TLS, even from instances that do not declare it."""
+    not_before_s = 0.0
+    """The time before which a server has forbidden another attempt, on any instance."""
     _unsent = 0
     _has_timed_out = False
 

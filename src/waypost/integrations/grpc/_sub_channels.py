@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from math import inf
 from time import monotonic
@@ -30,9 +30,15 @@ Each poll only reads local memory, so frequent polling is cheap.
 """
 _NO_SIDE_EFFECTS: Final = 1
 """The ``idempotency_level`` of a method that only reads."""
+CONNECTING: Final = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING
 Options = Sequence[tuple[str, Any]]
 _PUSHBACK: Final = "grpc-retry-pushback-ms"
 """The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
+_PUSHBACK_S_MAX: Final = 10.0
+"""The longest pushback that a call without a deadline waits for.
+
+The caller has not asked for retries, so an error is more useful than a long, silent pause.
+"""
 _MESSAGE_ERRORS: Final = ("message larger than max", "Exception serializing request")
 """Details of the errors with which gRPC itself rejects a message, whichever instance is called."""
 
@@ -159,7 +165,8 @@ def _pushback_s(trailers: Any) -> float | None:
 
 class GrpcCall(BalancedCall[Any]):
     _unsent_error: Exception | None = None
-    _not_before_s = 0.0
+    _opened: StartedCall | None = None
+    """The current attempt of a stream or a future."""
 
     def __init__(
         self,
@@ -207,7 +214,7 @@ class GrpcCall(BalancedCall[Any]):
         the message is trusted only if the subchannel is disconnected.
         """
         if (pushback_s := _pushback_s(error.trailing_metadata())) is not None:
-            self._not_before_s = max(self._not_before_s, monotonic() + pushback_s)
+            self.not_before_s = max(self.not_before_s, monotonic() + pushback_s)
         core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
         failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value
         has_failed = (
@@ -245,33 +252,45 @@ class GrpcCall(BalancedCall[Any]):
     def another(
         self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
     ) -> Endpoint | None:
-        if self._not_before_s == inf:
+        now_s = monotonic()
+        latest_s = self.ends_s if self.ends_s < inf else now_s + _PUSHBACK_S_MAX
+        if self.not_before_s > (now_s if is_timeout else latest_s):
             if self._report is not None:
                 self._report.gave_up = "the server's pushback forbids a retry"
             return None
+        if outcome == "overloaded" and self.not_before_s:  # The instance has invited a retry.
+            endpoints = self.route.service.pool.endpoints
+            otherwise = next((each for each in endpoints if each.id == self.tried[-1]), None)
         return super().another(outcome, otherwise, is_timeout=is_timeout)
 
     def name_of(self, error: Any) -> str:
         return str(error.code().name)
 
-    def open(self, method: str = "__call__") -> tuple[StartedCall, Any]:
-        """Start a call that cannot be retried, such as a stream or a future."""
-        started = None
-        try:
-            started = self.begin(self.first())
-            start = getattr(self.method.at(self.route, started.endpoint), method)
-            return started, start(self.request, timeout=self.left_s, **self.options)
-        except BaseException:
-            if started is not None:
-                started.service.release(started)
-            self.finish()
-            raise
+    def candidates(self) -> Iterator[Any]:
+        """Choose the instance for a stream or a future, which cannot be retried once it is open.
 
-    def closed(
-        self, started: StartedCall, code: StatusCode | None, details: str = "", trailers: Any = ()
-    ) -> None:
-        """Record the end of a call from ``open``. ``code`` is None if the caller canceled it."""
-        if code is None:
+        Yield the channels of instances as long as there is an alternative. The caller connects each
+        channel, and takes the next one if that fails. ``closed`` must follow in any case.
+        """
+        self._opened = started = self.begin(self.first())
+        while self.has_others and not self.method.channel.is_closed:
+            yield self.method.channel.subs.of(self.route.service, started.endpoint).channel
+            if (endpoint := self.another("failed_before_sending")) is None:
+                return
+            self.end(started, "failed_before_sending", StatusCode.UNAVAILABLE.name)
+            self._opened = started = self.begin(endpoint)
+
+    def open(self, method: str = "__call__") -> Any:
+        """Start a stream or a future on the instance that ``candidates`` chose."""
+        assert self._opened is not None
+        start = getattr(self.method.at(self.route, self._opened.endpoint), method)
+        return start(self.request, timeout=self.left_s, **self.options)
+
+    def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
+        """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
+        if (started := self._opened) is None:
+            pass
+        elif code is None:
             self.release(started, "abandoned")
         elif code is StatusCode.DEADLINE_EXCEEDED and self.method.kind != "unary_unary":
             # A deadline is also the usual way to limit a stream that has no end.

@@ -14,6 +14,7 @@ from waypost.balance import Endpoint
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.sync_call import SyncCall, current_side
 from waypost.integrations.grpc._sub_channels import (
+    CONNECTING,
     LOOK_S,
     GrpcCall,
     NamedChannel,
@@ -77,6 +78,8 @@ class _NoInstanceError(grpc.RpcError):
     def trailing_metadata(self) -> Any:
         return ()
 
+    initial_metadata = trailing_metadata
+
     def result(self, timeout: float | None = None) -> Any:  # noqa: ARG002
         raise self
 
@@ -91,6 +94,8 @@ class _NoInstanceError(grpc.RpcError):
 
     def cancel(self) -> bool:
         return False
+
+    cancelled = running = is_active = cancel
 
     def exception(self, timeout: float | None = None) -> Self:  # noqa: ARG002
         return self
@@ -123,9 +128,15 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
 
     def start(self, method: str) -> Any:
         try:
-            started, call = self.open(method)
-        except _NoInstanceError as failed:
-            return failed
+            for sub_channel in self.candidates():
+                if _connects(sub_channel, self.left_s):
+                    break
+            call = self.open(method)
+        except BaseException as error:
+            self.closed()
+            if isinstance(error, _NoInstanceError):
+                return error
+            raise
         # gRPC cancels an abandoned stream when the call object is garbage collected. Use a weak
         # reference so that this callback does not keep the call alive.
         context, reference = copy_context(), weakref.ref(call)
@@ -133,19 +144,35 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         def end() -> None:
             done = reference()
             if done is None or done.cancelled():
-                context.run(self.closed, started, None)
+                context.run(self.closed)
             else:
                 status = done.code(), done.details(), done.trailing_metadata()
-                context.run(self.closed, started, *status)
+                context.run(self.closed, *status)
 
         if not call.add_callback(end):
             end()
         return call
 
 
+def _connects(sub_channel: Any, timeout_s: float | None) -> bool:
+    """Connect a channel. Return False if that fails, and True if it succeeds or time runs out.
+
+    This function uses the channel's core, because ``subscribe`` would start a thread.
+    """
+    core, ends_s = sub_channel._channel, time.time() + (inf if timeout_s is None else timeout_s)
+    connecting = [each.value[0] for each in CONNECTING]
+    while (state := core.check_connectivity_state(True)) in connecting and time.time() < ends_s:
+        core.watch_connectivity_state(state, time.time() + LOOK_S)
+    return bool(state != grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0])
+
+
 class _SyncMethod(NamedMethod):
     def __call__(
-        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+        self,
+        request: Any = None,
+        timeout: float | None = None,
+        metadata: Any = None,
+        **options: Any,
     ) -> Any:
         call = self._prepare(request, timeout, metadata, options)
         if self.kind == "unary_unary":
@@ -155,7 +182,11 @@ class _SyncMethod(NamedMethod):
         )
 
     def with_call(
-        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+        self,
+        request: Any = None,
+        timeout: float | None = None,
+        metadata: Any = None,
+        **options: Any,
     ) -> Any:
         call = self._prepare(request, timeout, metadata, options)
         if self.kind == "stream_unary":
@@ -165,7 +196,11 @@ class _SyncMethod(NamedMethod):
         return call.run()
 
     def future(
-        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+        self,
+        request: Any = None,
+        timeout: float | None = None,
+        metadata: Any = None,
+        **options: Any,
     ) -> Any:
         return self._prepare(request, timeout, metadata, options).start("future")
 
@@ -177,6 +212,7 @@ class _SyncMethod(NamedMethod):
         assert route is not None
         for sub in channel.subs.take_unused():
             sub.channel.close()
+        request = options.pop("request_iterator", request)
         if metadata is not None:
             options["metadata"] = metadata
         call = _SyncGrpcCall(self, route, request, timeout, options)

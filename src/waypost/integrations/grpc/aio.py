@@ -17,6 +17,7 @@ from waypost.integrations._outbound.async_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._sub_channels import (
+    CONNECTING,
     LOOK_S,
     GrpcCall,
     NamedChannel,
@@ -106,18 +107,31 @@ async def _run(
 
 async def _stream(opened: "asyncio.Future[Any]", call: _AioGrpcCall) -> None:
     """Open a stream, pass it to ``opened``, and wait until the stream ends."""
-    started, real = call.open()
-    opened.set_result(real)
-    status: tuple[Any, ...] = (None,)
+    real = None
+    status: tuple[Any, ...] = ()
     try:
+        for channel in call.candidates():
+            if await _connects(channel, call.left_s):
+                break
+        opened.set_result(real := call.open())
         code = await real.code()
         if code is not grpc.StatusCode.CANCELLED:
             status = code, await real.details(), await real.trailing_metadata()
-    except asyncio.CancelledError:
-        real.cancel()
-        raise
     finally:
-        call.closed(started, *status)
+        if real is not None:
+            real.cancel()
+        call.closed(*status)
+
+
+async def _connects(channel: grpc.aio.Channel, timeout_s: float | None) -> bool:
+    """Connect a channel. Return False if that fails, and True if it succeeds or time runs out."""
+    state = channel.get_state(try_to_connect=True)
+    with suppress(TimeoutError):
+        while state in CONNECTING:
+            async with asyncio.timeout(timeout_s):
+                await channel.wait_for_state_change(state)
+            state = channel.get_state(try_to_connect=True)
+    return state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
 
 def _end(future: "asyncio.Future[Any]", result: Any) -> None:
