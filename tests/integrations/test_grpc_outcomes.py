@@ -155,3 +155,10 @@ async def test_stream_avoids_instances_that_refuse_connections(kind: str) -> Non
     ):
         for _ in range(3):
             assert await read(await start()) == b"x"
+
+
+async def test_retry_that_cannot_connect_does_not_hide_the_status(kind: str) -> None:
+    async with servers(*["RESOURCE_EXHAUSTED"] * 2, count=1, dead=1) as there:
+        balancer = there.balancer(policy="round_robin", idempotent=["*/Get"])
+        for _ in range(2):
+            assert await call(kind, balancer, "Get") == StatusCode.RESOURCE_EXHAUSTED

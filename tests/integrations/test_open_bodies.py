@@ -152,3 +152,13 @@ async def test_overloaded_instance_is_left_and_the_last_response_is_intact(
         assert (status, text[:5]) == (429, "get /")
         assert sorted(there.requests[2:]) == sorted(there.ports)
         assert (recorded.in_flight, recorded.outcomes) == (0, ["client_error", *["overloaded"] * 4])
+
+
+async def test_retry_that_cannot_connect_does_not_hide_the_response(name: str) -> None:
+    async with (
+        replicas(*["429"] * 2, count=1, dead=1) as there,
+        caller(name, there.balancer(policy="round_robin")) as call,
+    ):
+        for _ in range(2):
+            status, text = await call("GET", URL)
+            assert (status, text[:5]) == (429, "get /")

@@ -64,13 +64,16 @@ class AsyncCall(HedgedCall[_R]):
                     self.end_lost(started)
                     raise
                 if (following := self.after_error(started, error)) is None:
-                    raise
+                    return self.give_up(error)
             else:
                 if is_hedge:
                     self.note_hedge_response(started)
                 if (following := self.after_response(started, response)) is None:
                     return response
-                await self.discard(response)
+                if self.has_open_body(response):
+                    await self.discard(response)
+            if self.not_before_s:
+                await asyncio.sleep(self.not_before_s - monotonic())
             endpoint, limit_s = following, self.limit_s()
 
     def _check(self, _: object = None) -> None:

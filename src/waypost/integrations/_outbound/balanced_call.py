@@ -68,6 +68,8 @@ class BalancedCall(ABC, Generic[_R]):
     """Whether the caller requires TLS, even from instances that do not declare it."""
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
+    _last_response: _R | Exception | None = None
+    """The response that caused the latest retry, if it is complete and so holds no connection."""
     _unsent = 0
     _has_timed_out = False
 
@@ -206,7 +208,9 @@ class BalancedCall(ABC, Generic[_R]):
         if outcome not in FINAL_OUTCOMES:
             self.end(started, outcome, str(status))
             following = self.another(outcome)
-            if following is None and self.has_open_body(response):
+            if not self.has_open_body(response):
+                self._last_response = response if following else None
+            elif following is None:
                 # Keep the attempt in flight, or the instance's connections could be closed.
                 self.follow(response, OpenBody(self.route, started.service.begin(endpoint), None))
             return following
@@ -253,11 +257,29 @@ class BalancedCall(ABC, Generic[_R]):
         is_reset = outcome == "failed_after_sending" and not (is_timeout or self.is_response(error))
         same = started.endpoint if is_reset and len(self.tried) == 1 else None
         endpoint = self.another(outcome, same, is_timeout=is_timeout)
+        if endpoint is not None and outcome != "failed_before_sending":
+            self._last_response = error if self.is_response(error) else None
         if endpoint is None:
             error.add_note(
                 f"Waypost tried these instances of {started.service.name}: {', '.join(self.tried)}."
             )
         return endpoint
+
+    def give_up(self, error: BaseException) -> _R:
+        """Raise the error of the last attempt, unless that attempt hides an earlier response.
+
+        A 429 with its ``Retry-After`` is more useful than the refused connection of a retry.
+        """
+        last, self._last_response = self._last_response, None
+        is_unsent = isinstance(error, Exception) and self.classify(error) == "failed_before_sending"
+        try:
+            if last is None or not is_unsent:
+                raise error
+            if isinstance(last, Exception):
+                raise last
+            return last
+        finally:
+            del error, last  # The traceback refers to this frame, which would create a cycle.
 
     def another(
         self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False

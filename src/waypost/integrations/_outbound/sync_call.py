@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from math import inf
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, Final, TypeVar
 
 from waypost._client.service import StartedCall
@@ -131,7 +131,7 @@ class SyncCall(HedgedCall[_R]):
         while True:
             try:
                 response = self.send(started.endpoint, limit_s)
-            except BaseException as error:
+            except BaseException as error:  # noqa: BLE001
                 if (
                     self._hedge
                     and isinstance(error, Exception | LostRace)
@@ -140,13 +140,16 @@ class SyncCall(HedgedCall[_R]):
                     self.end_lost(started)
                     raise LostRace from None
                 if (following := self.after_error(started, error)) is None:
-                    raise
+                    return self.give_up(error)
             else:
                 if is_hedge:
                     self.note_hedge_response(started)
                 if (following := self.after_response(started, response)) is None:
                     return response
-                self.discard(response)
+                if self.has_open_body(response):
+                    self.discard(response)
+            if 0 < (pause_s := self.not_before_s - monotonic()) < inf:
+                sleep(pause_s)
             if self._hedge and self._has_lost(is_hedge):
                 raise LostRace
             started = self.begin(following) if is_hedge else self._begin_own(following)
