@@ -14,7 +14,7 @@ import sys
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 
 __all__ = ["HookOptions", "balanced", "registered"]
 
+_App = TypeVar("_App", bound="web.Application")
 
-def registered(
-    app: "web.Application", name: str, **options: Unpack[HookOptions]
-) -> "web.Application":
+
+def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """Register an aiohttp application while its server is running.
 
     The host and port are detected automatically, and all gunicorn workers share one instance. On

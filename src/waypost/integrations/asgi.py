@@ -40,8 +40,8 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
-    _check_signature(app)
     server = AsyncServer(name, options)
+    _check_signature(app)
     server.stop_signal.hold_hypercorn()
 
     def started_by_daphne() -> None:
