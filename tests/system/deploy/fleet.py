@@ -35,6 +35,7 @@ class Fleet:
 
     Without a network, all processes use the loopback interface and the registry is open. With a
     network, each replica has its own machine, and a secured registry shares the first machine.
+    The replica on that machine connects to the registry over loopback.
     """
 
     def __init__(self, folder: Path, command: str, count: int, network: Network | None) -> None:
@@ -46,7 +47,8 @@ class Fleet:
         self.url = f"http://{self.host_of(self.registry_port)}:{self._http_port}"
         self.address = f"{self.host_of(self.registry_port)}:{self.registry_port}"
         """The connection string for consumers."""
-        self.environment = {"WAYPOST": self.address}
+        self._access = f"{{host}}:{self.registry_port}"
+        self.environment: dict[str, str] = {}
         """Additional environment variables for the replicas."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.client: waypost.Registry
@@ -58,11 +60,15 @@ class Fleet:
 
     def spawn(self, port: int) -> None:
         if port == self.registry_port:
-            command = f"waypost serve --data-dir data --host {self.host_of(port)} --port {port}"
-            command += f" --dns-port 0 --http-port {self._http_port}"
+            host = "0.0.0.0" if self._network else "127.0.0.1"
+            command = f"waypost serve --data-dir data --host {host} --port {port} --dns-port 0"
+            command += f" --http-port {self._http_port}"
             environment = {}
         else:
-            command, environment = self._command.replace("8000", str(port)), self.environment
+            command = self._command.replace("8000", str(port))
+            is_next_to_node = self.host_of(port) == self.host_of(self.registry_port)
+            host = "127.0.0.1" if is_next_to_node else self.host_of(self.registry_port)
+            environment = {"WAYPOST": self._access.format(host=host)} | self.environment
         with (self.folder / "log").open("a") as log:
             self.processes[port] = self._popen(port, command, environment, stdout=log, stderr=log)
 
@@ -85,15 +91,16 @@ class Fleet:
         self.spawn(self.registry_port)
         if self._network:
             await until(lambda: '"event": "ready"' in self.log, START_TIMEOUT_S)
-            self.environment["WAYPOST"] = self._allow("orders")
-            self.address = self._allow("checkout")
+            self._access = self._allow("orders")
+            self.address = self._allow("checkout").format(host=self.host_of(self.registry_port))
 
     def _allow(self, name: str) -> str:
+        """Create an identity, and return its connection string with a ``{host}`` placeholder."""
         command = f"waypost allow {name} --data-dir data"
         process = self._popen(self.registry_port, command, {}, stdout=subprocess.PIPE)
         output, _ = process.communicate()
         assert process.returncode == 0
-        return output.decode().strip()
+        return re.sub("@.*#", f"@{{host}}:{self.registry_port}#", output.decode().strip())
 
     @property
     def log(self) -> str:

@@ -1,16 +1,17 @@
 """Run rows of the support matrix, each in its own network namespaces. See ``rows.py``.
 
-python -m tests.system.deploy.matrix [--record] [ROW ...]
+python -m tests.system.deploy.matrix [--record] [--jobs N] [ROW ...]
 """
 
 import argparse
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
@@ -31,6 +32,7 @@ ROW_TIMEOUT_S = 500
 """A row needs less than a minute on an idle machine."""
 CLEAN_EXITS = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
 """Some servers raise SIGTERM again after a graceful shutdown, and a wrapper reports that as 143."""
+_ANNOUNCEMENT = re.compile("(Waypost registered|Registered) orders/")
 _GATEWAY = "10.77.0.254"
 
 
@@ -97,8 +99,18 @@ async def _check_restarts(row: Row, fleet: Fleet) -> None:
     states = ["passing", "down"] if row.clients == TASKS else ["passing", "draining", "down"]
     starts = 1 + ROLLING_RESTARTS
     assert history == {fleet.host_of(port): states * starts for port in fleet.ports}, history
-    records = (fleet.folder / "records").read_text().splitlines()
-    warnings = [line for line in records if line.startswith(("WARNING", "ERROR", "CRITICAL"))]
+    _check_logs(fleet, starts * len(fleet.ports))
+
+
+def _check_logs(fleet: Fleet, starts: int) -> None:
+    lines = fleet.log.splitlines()
+    announcements = [line for line in lines if _ANNOUNCEMENT.search(line)]
+    assert len(announcements) == starts, f"Expected one line per start: {announcements}"
+    warnings = (fleet.folder / "warnings").read_text().splitlines()
+    # These are the warnings of 'waypost register', and tracebacks that pass through the package.
+    warnings += [
+        line for line in lines if line.startswith("waypost: ") or waypost.__path__[0] in line
+    ]
     assert not warnings, warnings
 
 
@@ -150,6 +162,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"Rows: {' '.join(rows)}")
     parser.add_argument("rows", nargs="*", default=list(rows), metavar="ROW")
     parser.add_argument("--record", action="store_true", help="publish the results in the docs")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="rows to run at once")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if unknown := set(arguments.rows) - rows.keys():
@@ -158,14 +171,16 @@ def main() -> None:
         asyncio.run(_run(rows[arguments.rows[0]]))
         return
     failed = []
-    for number, name in enumerate(arguments.rows, 1):
-        began = time.monotonic()
-        if not (passed := passes(rows[name])):
-            failed.append(name)
-        if arguments.record:
-            support_page.record(rows[name], passed=passed)
-        result = f"{'passed' if passed else 'FAILED'} in {time.monotonic() - began:.0f} s"
-        print(f"[{number}/{len(arguments.rows)}] {name} {result}", flush=True)
+    selected = [rows[name] for name in arguments.rows]
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        results = zip(selected, pool.map(passes, selected), strict=True)
+        for number, (row, passed) in enumerate(results, 1):
+            if not passed:
+                failed.append(row.name)
+            if arguments.record:
+                support_page.record(row, passed=passed)
+            result = "passed" if passed else "FAILED"
+            print(f"[{number}/{len(selected)}] {row.name} {result}", flush=True)
     sys.exit(f"Failed rows: {' '.join(failed)}" if failed else 0)
 
 

@@ -37,7 +37,7 @@ restarts. A row is **supported** if:
 - No request fails, and no POST or task runs twice.
 - Each server is registered as exactly one instance, at an address that the consumers can reach.
 - Each server that accepts requests is drained before it stops.
-- Each server exits cleanly, and Waypost logs no warnings.
+- Each server exits cleanly. Waypost logs one line about the registration, and no warnings.
 
 A row is **refused** if the server exits at startup with an error that explains the problem.
 

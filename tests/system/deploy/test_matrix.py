@@ -12,6 +12,7 @@ from tests.system.deploy.support_page import PAGE, RESULTS, render
 BY_NAME = {row.name: row for row in ROWS}
 SAMPLE = [
     "starlette-uvicorn-2-workers",
+    "fastapi-fastapi-run-single-process",
     "flask-granian-threads",
     "flask-gunicorn-sync",
     "grpc-grpc.aio-asyncio",
