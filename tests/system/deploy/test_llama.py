@@ -13,12 +13,11 @@ from pathlib import Path
 import httpx2
 import openai
 import pytest
-from benchmarks.servers import free_ports
 from openai.types.chat import ChatCompletionChunk
 
 import waypost
 from tests.integrations.replicas import until
-from tests.system.deploy.fleet import Fleet, fleet
+from tests.system.deploy.fleet import Fleet, empty_fleet, fleet
 from tests.system.deploy.llama import server_command, write_model
 
 PROGRAM = shutil.which("llama-server")
@@ -72,19 +71,15 @@ def server_pid(replicas: Fleet, port: int) -> int:
     return pid
 
 
-def log_of(replicas: Fleet) -> str:
-    return (replicas.folder / "log").read_text()
-
-
 async def restart_during_a_response(replicas: Fleet, client: openai.AsyncOpenAI, port: int) -> None:
     while (started := await begin(client, 1500))[0] != port:
         await started[1].close()
     # The tiny model is too fast to outlast a drain, so suspend it, as a long prompt would.
-    pid, waits = server_pid(replicas, port), log_of(replicas).count("Waiting up to")
+    pid, waits = server_pid(replicas, port), replicas.log.count("Waiting up to")
     os.kill(pid, signal.SIGSTOP)
     try:
         stopping = asyncio.create_task(replicas.stop(port))
-        await until(lambda: log_of(replicas).count("Waiting up to") > waits)
+        await until(lambda: replicas.log.count("Waiting up to") > waits)
     finally:
         os.kill(pid, signal.SIGCONT)
     assert await text_of(started[1]) == "a" * 1500
@@ -109,7 +104,7 @@ async def test_rolling_restart_cuts_no_response(tmp_path: Path) -> None:
                 await restart_during_a_response(replicas, client, port)
             is_done.set()
 
-        assert "may be cut" not in log_of(replicas)
+        assert "may be cut" not in replicas.log
 
 
 async def test_saturated_replica_receives_less_than_its_share(tmp_path: Path) -> None:
@@ -140,10 +135,10 @@ async def test_saturated_replica_receives_less_than_its_share(tmp_path: Path) ->
 
 async def test_server_is_not_registered_while_it_loads_its_model(tmp_path: Path) -> None:
     os.mkfifo(model := tmp_path / "tiny.gguf")  # Opening it blocks.
-    async with fleet(wrapped_server(model), 0) as replicas:
-        replicas.spawn(port := free_ports(1)[0])
+    async with empty_fleet(wrapped_server(model), 1) as replicas:
+        replicas.spawn(port := replicas.ports[0])
         try:
-            await until(lambda: "once it has loaded its model" in log_of(replicas))
+            await until(lambda: "once it has loaded its model" in replicas.log)
             assert not replicas.records
         finally:
             os.kill(server_pid(replicas, port), signal.SIGKILL)
