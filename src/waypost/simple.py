@@ -51,6 +51,7 @@ from waypost.integrations._outbound.balancer import (
 )
 from waypost.integrations._outbound.httpx_transports import classify_httpx_error
 from waypost.integrations._outbound.sync_call import SyncCall
+from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance, validate_host, validate_service
 
 if TYPE_CHECKING:
@@ -490,6 +491,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         self._method, self._url, self._options = method, url, options
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
+        self.needs_tls = url.startswith("https:")
         # Fail over only if the URL definitely belongs to this service.
         self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
         headers = httpx2.Headers(options.get("headers"))
@@ -524,7 +526,10 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return NoInstance(why)
 
     def _untried(self) -> Endpoint | None:
-        return super()._untried() if self._may_fail_over else None
+        endpoint = super()._untried() if self._may_fail_over else None
+        # A provider's own URL decides the scheme, so failing over could downgrade the request.
+        is_downgrade = self.needs_tls and endpoint and not declares_tls(endpoint.instance)
+        return None if is_downgrade else endpoint
 
 
 def _is_replayable(options: RequestOptions) -> bool:
@@ -702,8 +707,8 @@ class ServiceConsumer:
 
 
 def url_of(instance: Instance) -> str:
-    """Build the base URL of an instance. The scheme defaults to http."""
-    scheme = instance.meta.get(SCHEME, "http")
+    """Build the base URL of an instance. The scheme defaults to http, unless TLS is declared."""
+    scheme = instance.meta.get(SCHEME) or ("https" if declares_tls(instance) else "http")
     port = "" if PORTS.get(scheme) == instance.port else f":{instance.port}"
     return f"{scheme}://{url_host(instance.host)}{port}{instance.meta.get(PATH, '')}"
 

@@ -15,6 +15,7 @@ from tests.integrations.callers import CALLERS, caller
 from tests.integrations.replicas import Replicas, certified, replicas
 from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance
+from waypost.simple import ServiceConsumer, ServiceRegistry
 
 pytestmark = pytest.mark.usefixtures("waypost_registry")
 each_caller = pytest.mark.parametrize("name", CALLERS)
@@ -100,6 +101,21 @@ async def test_requests_follows_a_tls_redirect_when_mounted_only_for_http(tmp_pa
 
         assert response.status_code == 200
         assert not secure.faults
+
+
+async def test_consumer_does_not_fail_over_from_tls_to_plaintext() -> None:
+    import httpx2
+
+    def call(ports: list[int]) -> None:
+        with ServiceRegistry() as registry, ServiceConsumer("orders", registry) as consumer:
+            registry.register("orders", f"https://127.0.0.1:{ports[1]}")
+            url = consumer.get_service_url()
+            registry.register("orders", f"http://127.0.0.1:{ports[0]}")
+            with pytest.raises(httpx2.ConnectError):
+                consumer.call_service(url)
+
+    async with replicas(count=1, dead=1) as servers:
+        await asyncio.to_thread(call, servers.ports)
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,9 @@ be retried.
 """
 
 import ssl
+import sys
 from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 import msgspec
@@ -158,7 +159,9 @@ class _AnyTransport:
                 transport, because the client ignores them when it uses a custom transport. See
                 ``TransportOptions``.
         """
+        self._balancer = balancer = Balancer() if balancer is None else balancer
         self._router = router_of(balancer)
+        self._twins: dict[type[_AnyTransport], Any] = {}
         module = self._library.module
         tls = {name: value for name, value in options.items() if name in _OF_TLS}
         # Share one SSL context among all instances, because creating a context takes about 80 ms.
@@ -187,9 +190,31 @@ class _AnyTransport:
         transport = self._plain_client._transport_for_url(url)
         return self._direct if transport is self._plain_client._transport else transport
 
+    def _twin(self, kind: "type[_AnyTransport]", request: Any) -> Any:
+        """Return a transport with the same settings for the client that made ``request``.
+
+        An SDK hides which client it uses, and reports any exception as a connection error. A
+        transport therefore also serves the other library, and both blocking and async clients.
+        """
+        is_httpx2 = isinstance(request, getattr(sys.modules.get("httpx2"), "Request", ()))
+        twin_class = _bound_to(kind, sys.modules["httpx2" if is_httpx2 else "httpx"])
+        return self._twins.get(twin_class) or self._twins.setdefault(
+            twin_class, twin_class(self._balancer, **self._options)
+        )
+
+    def _twins_of(self, kind: "type[_AnyTransport]") -> list[Any]:
+        return [twin for twin in self._twins.values() if isinstance(twin, kind)]
+
     def _take_all(self) -> list[Any]:
         plain_client = vars(self).pop("_plain_client", None)
-        return [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
+        own = [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
+        return own + [twin for twin in self._twins.values() if twin._prefix == self._prefix]
+
+
+@cache
+def _bound_to(kind: type[_AnyTransport], library: Any) -> Any:
+    """Return a subclass of a transport class that uses ``library``."""
+    return type(kind.__name__, (kind,), {}, library=library)
 
 
 def classify_httpx_error(library: Any, error: Exception) -> Outcome:
@@ -318,6 +343,8 @@ class SyncHttpxTransport(_AnyTransport):
             TransportError: The last attempt got no response. This is the library's ``ConnectError``
                 if the service has no available instance.
         """
+        if not isinstance(request, self._library.module.Request):
+            return self._twin(SyncHttpxTransport, request).handle_request(request)
         url = request.url
         route = self._router.find(url.host, url.port, url.scheme)
         if route is None:
@@ -330,6 +357,28 @@ class SyncHttpxTransport(_AnyTransport):
         """Close all connections."""
         for each in self._take_all():
             each.close()
+
+    async def handle_async_request(self, request: Any) -> Any:
+        """Send a request for an async client, as ``AsyncTransport`` does.
+
+        Args:
+            request: The request.
+
+        Returns:
+            The response.
+        """
+        return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
+
+    async def aclose(self) -> None:
+        """Close the connections of an async client."""
+        for twin in self._twins_of(AsyncHttpxTransport):
+            await twin.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
 
 
 class AsyncHttpxTransport(_AnyTransport):
@@ -348,6 +397,8 @@ class AsyncHttpxTransport(_AnyTransport):
             TransportError: The last attempt got no response. This is the library's ``ConnectError``
                 if the service has no available instance.
         """
+        if not isinstance(request, self._library.module.Request):
+            return await self._twin(AsyncHttpxTransport, request).handle_async_request(request)
         url = request.url
         route = await self._router.find_async(url.host, url.port, url.scheme)
         if route is None:
@@ -363,3 +414,25 @@ class AsyncHttpxTransport(_AnyTransport):
         """Close all connections."""
         for each in self._take_all():
             await each.aclose()
+
+    def handle_request(self, request: Any) -> Any:
+        """Send a request for a blocking client, as ``Transport`` does.
+
+        Args:
+            request: The request.
+
+        Returns:
+            The response.
+        """
+        return self._twin(SyncHttpxTransport, request).handle_request(request)
+
+    def close(self) -> None:
+        """Close the connections of a blocking client."""
+        for twin in self._twins_of(SyncHttpxTransport):
+            twin.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
