@@ -40,6 +40,9 @@ async def test_no_post_is_lost_if_the_server_closes_after_event_streams(
         for _ in range(5):
             assert (await call("POST", URL, b"body")).text == "a"
 
+        if name in ("httpx", "httpx2"):  # Their pools could pass a closed socket to another thread.
+            assert "connection: close" in (await call("POST", URL, b"body")).text
+
 
 @each_caller
 async def test_one_lost_post_stops_reuse_after_chunked_responses(name: str) -> None:

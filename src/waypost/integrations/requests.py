@@ -154,9 +154,10 @@ class _InstanceAdapter(HTTPAdapter):
         if response.is_redirect:
             # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
             # http:// call continue in a session that has the adapter mounted only for http://.
-            url, headers = urlsplit(req.url), response.headers
+            url, headers = urlsplit(str(req.url)), response.headers
+            host = url.hostname or ""
             if self._declares_tls or url.scheme == "https":
-                headers["location"] = with_scheme(headers["location"], url.hostname, url.scheme)
+                headers["location"] = with_scheme(headers["location"], host, url.scheme)
         return response
 
     def build_connection_pool_key_attributes(

@@ -165,7 +165,7 @@ class _ServicePool(HTTPConnectionPool):
             options["headers"] = headers = (
                 urllib3.HTTPHeaderDict(headers) if headers else dict[str, str]()
             )
-            headers["Host"] = host_header(self.host, self.port, self.scheme)
+            headers["Host"] = host_header(self.host, self.port, self.scheme or "http")
         timeout = options.pop("timeout", defaults.get("timeout"))
         new_call = partial(_PoolCall, self, method, url, timeout, options)
         response = run_with_retry(new_call, retries, method, url, options.get("body"))

@@ -160,7 +160,7 @@ class CallRouter(ServiceNames):
         return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(state)
+        vars(self).update(state)
         _shared.add(self)
 
     def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:

@@ -41,6 +41,11 @@ class InstanceTransport:
             pool._network_backend = _ResolvingBackend(core, pool._network_backend)
 
     def handle_request(self, request: Any) -> Any:
+        if self.reuse.is_distrusted and "upgrade" not in request.headers:
+            # The pool can hand a connection to another thread without noticing that its socket was
+            # just closed. With this header, the connection never returns to the pool.
+            request.headers = request.headers.copy()
+            request.headers["connection"] = "close"
         began_s = monotonic()
         try:
             return self._watched(self._transport.handle_request(request))

@@ -190,7 +190,7 @@ class _AnyTransport:
         transport = self._plain_client._transport_for_url(url)
         return self._direct if transport is self._plain_client._transport else transport
 
-    def _twin(self, kind: "type[_AnyTransport]", request: Any) -> Any:
+    def _twin(self, kind: Any, request: Any) -> Any:
         """Return a transport with the same settings for the client that made ``request``.
 
         An SDK hides which client it uses, and reports any exception as a connection error. A
@@ -212,7 +212,7 @@ class _AnyTransport:
 
 
 @cache
-def _bound_to(kind: type[_AnyTransport], library: Any) -> Any:
+def _bound_to(kind: Any, library: Any) -> Any:
     """Return a subclass of a transport class that uses ``library``."""
     return type(kind.__name__, (kind,), {}, library=library)
 

@@ -24,7 +24,7 @@ waits this long for each well-behaved instance that streams events.
 """
 _POLL_S: Final = 0.005
 """The interval at which a watched connection is checked. It is small compared to ``WATCH_S``."""
-_DISTRUST_S: Final = 300.0
+_DISTRUST_S: Final = 60.0
 """How long to close the connections of an instance before it is watched again.
 
 The verdict expires because an idle timeout or a restart also closes a connection.
@@ -39,6 +39,11 @@ class Reuse:
         self._is_trusted = False
         self._closes_until_s = 0.0
 
+    @property
+    def is_distrusted(self) -> bool:
+        """Whether the server is known to close connections after chunked responses."""
+        return monotonic() < self._closes_until_s
+
     def note_closed(self) -> None:
         """Record that the server closed a connection after a chunked response."""
         self._is_trusted, self._closes_until_s = False, monotonic() + _DISTRUST_S
@@ -47,13 +52,13 @@ class Reuse:
         """Return True if a connection may be reused after a chunked response. This may block."""
         for pause_s in self._watch(content_type, is_closed):
             time.sleep(pause_s)
-        return monotonic() >= self._closes_until_s
+        return not self.is_distrusted
 
     async def allows_async(self, content_type: str, is_closed: Callable[[], object]) -> bool:
         """Decide like ``allows``, but without blocking the event loop."""
         for pause_s in self._watch(content_type, is_closed):
             await asyncio.sleep(pause_s)
-        return monotonic() >= self._closes_until_s
+        return not self.is_distrusted
 
     def _watch(self, content_type: str, is_closed: Callable[[], object]) -> Iterator[float]:
         """Yield the pauses that are needed to learn the server's behavior, if it is unknown."""
@@ -61,7 +66,7 @@ class Reuse:
             return
         # Count pauses instead of time, so that a stalled event loop still gets to read the socket.
         for _ in range(round(WATCH_S / _POLL_S)):
-            if monotonic() < self._closes_until_s:
+            if self.is_distrusted:
                 return
             if is_closed():
                 self.note_closed()

@@ -5,6 +5,9 @@ uploads, errors before the request are marked, the rule in ``reuse`` applies, an
 slices for hedging.
 """
 
+# urllib3's connection classes override those of http.client with other types.
+# pyright: reportIncompatibleMethodOverride=false, reportIncompatibleVariableOverride=false
+
 from contextvars import ContextVar
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -56,7 +59,7 @@ class _InstanceConnection(_Base):
             self.timeout = timeout_s
         self.sock.settimeout(timeout_s)
 
-    def getresponse(self) -> Any:  # type: ignore[override]
+    def getresponse(self) -> Any:
         try:
             response = super().getresponse()
         except ConnectionError:
