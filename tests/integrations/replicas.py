@@ -34,8 +34,8 @@ class Replicas:
         self.go_on = asyncio.Event()
         self.rejects_connections = False
         self.accepted = 0
-        self.deaf = 0
-        """The number of upcoming connections from which nothing is read."""
+        self.ignores_first = False
+        """Whether nothing is read from the first connection."""
 
     def balancer(self, **options: Any) -> waypost.Balancer:
         addresses = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -45,8 +45,7 @@ class Replicas:
         self.connections[asyncio.current_task()] = port = writer.get_extra_info("sockname")[1]
         self.accepted += 1
         with suppress(EOFError, OSError, asyncio.CancelledError):
-            if self.deaf:
-                self.deaf -= 1
+            if self.ignores_first and self.accepted == 1:
                 await asyncio.Future()
             while not self.rejects_connections:
                 head = (await reader.readuntil(b"\r\n\r\n")).lower()

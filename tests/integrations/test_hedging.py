@@ -5,7 +5,9 @@ import signal
 import ssl
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -13,7 +15,7 @@ import pytest
 import waypost
 from tests.integrations import test_grpc
 from tests.integrations.callers import CALLERS, caller
-from tests.integrations.replicas import certified, replicas, until
+from tests.integrations.replicas import Replicas, certified, replicas, until
 from waypost.integrations._outbound import hedged_call
 from waypost.testing._registry import TemporaryRegistry
 
@@ -37,6 +39,22 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     monkeypatch.setattr(hedged_call, "LOOK_S", 0.01)
     monkeypatch.setattr(hedged_call.HedgedCall, "look", record)
     return results
+
+
+@pytest.fixture(autouse=True)
+def _first_request_arrives_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delay hedges until a server has the first request, because faults are used in order."""
+    servers: list[Replicas] = []
+    create, look = Replicas.__init__, hedged_call.HedgedCall.look
+
+    def look_later(call: Any) -> Any:
+        has_arrived = servers[-1].bodies or (servers[-1].ignores_first and servers[-1].accepted)
+        return look(call) if has_arrived else monotonic() + 0.01
+
+    monkeypatch.setattr(
+        Replicas, "__init__", lambda new, faults: servers.append(new) or create(new, faults)
+    )
+    monkeypatch.setattr(hedged_call.HedgedCall, "look", look_later)
 
 
 def service_of(balancer: waypost.Balancer) -> Any:
@@ -189,7 +207,7 @@ async def test_blocked_upload_over_tls_is_hedged(name: str, tmp_path: Path) -> N
     tls.load_cert_chain(server)
     body = bytes(range(256)) * 60_000  # This exceeds the socket buffers.
     async with replicas(count=2, tls=tls) as there:
-        there.deaf = 1
+        there.ignores_first = True
         async with caller(name, there.balancer(hedge=0.1), ca=str(ca), timeout=600) as call:
             response = await asyncio.wait_for(call("PUT", "https://orders/", body), 40)
 
@@ -219,24 +237,70 @@ async def test_fast_blocking_call_starts_no_thread(monkeypatch: pytest.MonkeyPat
     assert not [name for name in names if name.startswith("waypost")]
 
 
-_INTERRUPTED = """
+async def test_losing_http2_stream_leaves_its_connection_open() -> None:
+    import httpx
+    from h2.config import H2Configuration
+    from h2.connection import H2Connection
+    from h2.events import RequestReceived
+
+    class Http2Replicas(Replicas):
+        async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self.accepted += 1
+            h2 = H2Connection(H2Configuration(client_side=False))
+            h2.initiate_connection()
+            with closing(writer):
+                while data := await reader.read(65_536):
+                    for event in h2.receive_data(data):
+                        if isinstance(event, RequestReceived):
+                            self.bodies.append(b"")
+                            if len(self.bodies) > 1:
+                                h2.send_headers(event.stream_id, [(":status", "200")], True)
+                    writer.write(h2.data_to_send())
+
+    there = Http2Replicas(())
+    async with (
+        await asyncio.start_server(there.serve, "127.0.0.1") as one,
+        await asyncio.start_server(there.serve, "127.0.0.1") as two,
+    ):
+        there.ports = [server.sockets[0].getsockname()[1] for server in (one, two)]
+        balancer = there.balancer(hedge=0.1, policy="round_robin")
+        transport = waypost.httpx.Transport(balancer, http1=False, http2=True)
+        with httpx.Client(transport=transport, timeout=600) as client:
+            for method in ("GET", "POST", "POST"):
+                assert (await asyncio.to_thread(client.request, method, URL)).status_code == 200
+
+    assert there.accepted == 2
+
+
+_CALL = """
 import signal, sys, requests, waypost
 signal.signal(signal.SIGINT, signal.default_int_handler)
 session = requests.Session()
 session.mount("http://", waypost.requests.Adapter(waypost.Balancer(sys.argv[1], hedge=0.1)))
 try:
-    session.get("http://orders/")
+    print(session.get("http://orders/").status_code)
 except KeyboardInterrupt:
     print("interrupted")
 """
 
 
+async def start_caller(there: Replicas, prelude: str = "") -> asyncio.subprocess.Process:
+    address = "static:orders=" + ",".join(f"127.0.0.1:{port}" for port in there.ports)
+    return await asyncio.create_subprocess_exec(
+        sys.executable, "-c", prelude + _CALL, address, stdout=asyncio.subprocess.PIPE
+    )
+
+
+async def test_call_is_hedged_under_gevent() -> None:
+    async with replicas("hangs") as there:
+        process = await start_caller(there, "from gevent import monkey; monkey.patch_all()")
+
+        assert (await asyncio.wait_for(process.communicate(), 40))[0] == b"200\n"
+
+
 async def test_keyboard_interrupt_ends_a_hedged_call_and_the_process() -> None:
     async with replicas("hangs", "hangs") as there:
-        address = "static:orders=" + ",".join(f"127.0.0.1:{port}" for port in there.ports)
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", _INTERRUPTED, address, stdout=asyncio.subprocess.PIPE
-        )
+        process = await start_caller(there)
         await until(lambda: len(there.requests) == 2)
         process.send_signal(signal.SIGINT)
 
