@@ -243,8 +243,8 @@ def _timeout_of(handler: Any) -> aiohttp.ClientTimeout | None:
     while code := getattr(handler, "__code__", None):
         names = code.co_freevars
         if "real_timeout" in names:
-            timeout: aiohttp.ClientTimeout
-            timeout = handler.__closure__[names.index("real_timeout")].cell_contents
+            cell = handler.__closure__[names.index("real_timeout")]
+            timeout: aiohttp.ClientTimeout = cell.cell_contents
             return timeout
         if "next_h" not in names:
             break

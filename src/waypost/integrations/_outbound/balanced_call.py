@@ -89,7 +89,7 @@ class BalancedCall(ABC, Generic[_R]):
         self._began_s = now_s = monotonic()
         self.ends_s = self._first_limit_s = inf
         self.is_read = is_read
-        self.may_hedge = (
+        self.may_hedge: bool = (
             is_idempotent
             and router.max_attempts > 1
             and router.hedge_s != inf

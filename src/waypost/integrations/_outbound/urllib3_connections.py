@@ -2,14 +2,14 @@
 
 They differ from urllib3's own in four ways: the connect timeout can be shortened without affecting
 uploads, errors before the request are marked, the rule in ``reuse`` applies, and they wait in
-slices for hedging.
+slices for hedging (see ``sync_call``).
 """
 
-# urllib3's connection classes override those of http.client with other types.
-# pyright: reportIncompatibleMethodOverride=false, reportIncompatibleVariableOverride=false
-
+import http.client
+import io
 from contextvars import ContextVar
 from math import inf
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 import urllib3
@@ -17,7 +17,12 @@ from urllib3 import Timeout, connection
 
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.reuse import reuse_of
-from waypost.integrations._outbound.urllib3_waits import SlicedConnection
+from waypost.integrations._outbound.sync_call import (
+    SENT_AT_ONCE_BYTES,
+    current_side,
+    send_all,
+    wait,
+)
 
 connect_limit_s: Final = ContextVar("connect_limit_s", default=inf)
 """The time limit for the current attempt's connection, including the TLS handshake.
@@ -42,7 +47,14 @@ def is_unsent(error: object) -> bool:
     )
 
 
+class _Response(http.client.HTTPResponse):
+    def __init__(self, sock: Any, *arguments: Any, **options: Any) -> None:
+        source: Any = sock if current_side.get() is None else _Reader(sock)
+        super().__init__(source, *arguments, **options)
+
+
 class _InstanceConnection(_Base):
+    response_class: type[http.client.HTTPResponse] = _Response
     _chunked_type: str | None = None
     """The content type of the previous response, if that response was chunked."""
 
@@ -58,6 +70,19 @@ class _InstanceConnection(_Base):
         finally:
             self.timeout = timeout_s
         self.sock.settimeout(timeout_s)
+
+    def send(self, data: Any) -> None:
+        if (side := current_side.get()) is None:
+            super().send(data)
+            return
+        if self.sock is None:
+            self.connect()
+        if len(data) > SENT_AT_ONCE_BYTES and hasattr(self.sock, "send"):  # pyOpenSSL has none.
+            send_all(self.sock, data, self.timeout)
+            return
+        if side[1]:  # Don't send a hedge that has lost while it was connecting.
+            side[0].check(True)
+        super().send(data)
 
     def getresponse(self) -> Any:
         try:
@@ -82,12 +107,48 @@ class _InstanceConnection(_Base):
         return not super().is_connected
 
 
+class _Reader(io.RawIOBase):
+    """A replacement for the file of ``socket.makefile``, which is unusable after a timeout."""
+
+    def __init__(self, sock: Any) -> None:
+        self._sock = sock
+        self._timeout_s = getattr(sock, "socket", sock).gettimeout()  # pyOpenSSL wraps the socket.
+        # As long as this file is open, closing the connection leaves the socket open.
+        self._file = sock.makefile("rb", 0)
+
+    def makefile(self, _: str) -> io.BufferedReader:
+        return io.BufferedReader(self)
+
+    def readable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return int(self._sock.fileno())
+
+    def readinto(self, buffer: Any) -> int:
+        if (side := current_side.get()) is None:  # The caller is streaming the body.
+            return int(self._sock.recv_into(buffer))
+        size = wait(self._receive, buffer, self._timeout_s, TimeoutError)
+        self._sock.settimeout(self._timeout_s)
+        if not side[1]:  # Don't hedge a long download that is making progress.
+            side[0].waits_since_s = monotonic()
+        return size
+
+    def _receive(self, buffer: Any, timeout_s: float | None) -> int:
+        self._sock.settimeout(timeout_s)
+        return int(self._sock.recv_into(buffer))
+
+    def close(self) -> None:
+        super().close()
+        self._file.close()
+
+
 # These classes have the names of urllib3's classes, because the names appear in error messages.
-class HTTPConnection(_InstanceConnection, SlicedConnection, connection.HTTPConnection):
+class HTTPConnection(_InstanceConnection, connection.HTTPConnection):
     pass
 
 
-class HTTPSConnection(_InstanceConnection, SlicedConnection, connection.HTTPSConnection):
+class HTTPSConnection(_InstanceConnection, connection.HTTPSConnection):
     pass
 
 
