@@ -16,9 +16,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
-from typing import Any
+from typing import Any, TypeVar
 
 from waypost.errors import Invalid
+
+_T = TypeVar("_T")
 
 OsLock = _thread.RLock
 """A reentrant lock that gevent does not patch. Do not wait for I/O while holding it."""
@@ -105,6 +107,20 @@ def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
     return watcher.send, event.wait
 
 
+class OsFuture(Future[_T]):
+    """A future that greenlets and real threads can share. Call ``wait`` before ``result``."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        # Gevent's lock can lose a wakeup if two real threads contend for it.
+        self._condition = threading.Condition(OsLock())
+
+    def wait(self, timeout_s: float | None = None) -> None:
+        is_done = Flag()
+        self.add_done_callback(lambda _: is_done.set())
+        is_done.wait(timeout_s)
+
+
 def start_thread(target: Callable[[], object], name: str) -> Flag:
     """Run a function on a new daemon thread, and return a flag that is set when it has ended."""
     has_ended = Flag()
@@ -127,7 +143,7 @@ def start_thread(target: Callable[[], object], name: str) -> Flag:
 
 def run_in_thread(target: Callable[[], object], name: str) -> asyncio.Future[None]:
     """Run a function on a new daemon thread, and return a future of the running event loop."""
-    future: Future[None] = Future()
+    future = OsFuture[None]()
     future.set_running_or_notify_cancel()
     wrapped = asyncio.wrap_future(future)
 

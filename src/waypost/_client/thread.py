@@ -11,7 +11,6 @@ automatically. The thread does not survive a fork. In the child, inherited clien
 import asyncio
 import atexit
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import wraps
 from time import monotonic
@@ -19,7 +18,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 from waypost._client.forks import after_fork
 from waypost._client.os_threads import (
-    Flag,
+    OsFuture,
     OsLock,
     has_greenlets,
     refuse_eventlet,
@@ -75,7 +74,7 @@ class ClientLoop:
         future = self.submit(what)
         try:
             if has_greenlets():
-                _wait_for(future)
+                future.wait()
             return future.result()
         finally:
             future.cancel()
@@ -100,11 +99,13 @@ class ClientLoop:
                 raise Unavailable(self._why_not)
             self.loop.call_soon_threadsafe(what)
 
-    def submit(self, what: Coroutine[Any, Any, _T]) -> "Future[_T]":
+    def submit(self, what: Coroutine[Any, Any, _T]) -> OsFuture[_T]:
         """Start a coroutine on this loop, or raise ``Unavailable`` if the loop has stopped."""
         with self._lock:
             if not self._why_not:
-                return asyncio.run_coroutine_threadsafe(what, self.loop)
+                future: OsFuture[_T] = OsFuture()
+                self.loop.call_soon_threadsafe(_start, what, future)
+                return future
         what.close()
         raise Unavailable(self._why_not)
 
@@ -119,10 +120,28 @@ class ClientLoop:
         self.end(INHERITED)
 
 
-def _wait_for(future: "Future[Any]", timeout_s: float | None = None) -> None:
-    is_done = Flag()
-    future.add_done_callback(lambda _: is_done.set())
-    is_done.wait(timeout_s)
+def _start(what: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
+    """Run a coroutine as a task of the running loop, and link the task with a future."""
+    task = asyncio.create_task(what)
+
+    def finish(_: object) -> None:
+        if task.cancelled():
+            future.cancel()
+        elif future.set_running_or_notify_cancel():
+            if (error := task.exception()) is None:
+                future.set_result(task.result())
+            else:
+                future.set_exception(error)
+
+    def cancel(_: object) -> None:
+        if future.cancelled():
+            with suppress(RuntimeError):  # The loop may already be closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
+
+    if future.cancelled():
+        task.cancel()
+    task.add_done_callback(finish)
+    future.add_done_callback(cancel)
 
 
 class OnClientLoop(Protocol):
@@ -224,7 +243,7 @@ class _Threads:
         with suppress(Unavailable):  # The thread may have just stopped.
             ends_s = monotonic() + STOP_S
             for future in [thread.submit(client.close()) for client in list(thread.clients)]:
-                _wait_for(future, max(0.0, ends_s - monotonic()))
+                future.wait(max(0.0, ends_s - monotonic()))
         thread.has_ended.wait(SHUTDOWN_TIMEOUT_S)
 
     def leave_behind(self) -> None:
