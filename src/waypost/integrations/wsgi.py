@@ -55,8 +55,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         The application to serve. A Flask application is modified in place and returned.
 
     Raises:
-        Invalid: The service name is malformed, ``drain`` or ``linger`` is negative, the process
-            uses eventlet, or uWSGI has a configuration that cannot work.
+        Invalid: The service name is malformed, ``drain`` or ``linger`` is negative, or the process
+            uses eventlet.
+        SystemExit: uWSGI has a configuration that cannot work. The message names the fix.
         TypeError: An option is unknown.
     """
     if name in registered_by_master:

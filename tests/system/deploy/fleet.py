@@ -89,8 +89,8 @@ class Fleet:
     async def start_registry(self) -> None:
         """Start the registry. If it is secured, create tokens for the replicas and consumers."""
         self.spawn(self.registry_port)
+        await until(lambda: '"event": "ready"' in self.log, START_TIMEOUT_S)
         if self._network:
-            await until(lambda: '"event": "ready"' in self.log, START_TIMEOUT_S)
             self._access = self._allow("orders")
             self.address = self._allow("checkout").format(host=self.host_of(self.registry_port))
 

@@ -38,6 +38,8 @@ TASKS = ("celery",)
 _ADDRESS = "--host 0.0.0.0 --port 8000"
 _UVICORN = "uvicorn asgi:app --host 0.0.0.0 --port 8000"
 _GUNICORN = "gunicorn shop.wsgi:app --bind 0.0.0.0:8000"
+_GUNICORN_WSGI = "gunicorn wsgi:app --bind 0.0.0.0:8000 -c python:shop"  # This omits the hook.
+_UWSGI_ROUTER = COMMANDS["uWSGI"].replace("--http-socket", "--http")
 
 ROWS = [
     # ASGI
@@ -90,6 +92,35 @@ ROWS = [
     # WSGI
     Row("Flask", "gunicorn", "sync", COMMANDS["gunicorn"]),
     Row("Flask", "gunicorn", "gthread", f"{_GUNICORN} -k gthread --threads 4"),
+    Row("Flask", "gunicorn", "gevent", f"{_GUNICORN} -k gevent"),
+    Row(
+        "Flask",
+        "gunicorn",
+        "gevent in master",
+        f"{_GUNICORN} -k gevent --preload -c python:shop.patched_conf",
+    ),
+    Row("Flask", "gunicorn", "gevent with WSGI hook", f"{_GUNICORN_WSGI} -k gevent -w 2"),
+    Row("Flask", "gunicorn", "preload with WSGI hook", f"{_GUNICORN_WSGI} -k gevent --preload"),
+    Row("Flask", "uWSGI", "prefork", COMMANDS["uWSGI"]),
+    Row("Flask", "uWSGI", "lazy-apps", f"{COMMANDS['uWSGI']} --lazy-apps"),
+    Row("Flask", "uWSGI", "threads", f"{COMMANDS['uWSGI']} --threads 4"),
+    Row(
+        "Flask",
+        "uWSGI",
+        "HTTP router",
+        f"{_UWSGI_ROUTER} --hook-master-start 'unix_signal:15 gracefully_kill_them_all'",
+    ),
+    Row("Flask", "uWSGI", "HTTP router without hook", _UWSGI_ROUTER, refusal="--http-socket"),
+    Row("Flask", "waitress", "threads", COMMANDS["waitress"]),
+    Row("Flask", "gevent", "greenlets", COMMANDS["gevent"]),
+    Row("Flask", "flask run", "threads", COMMANDS["flask run"]),
+    Row("Flask", "flask run", "reloader", f"{COMMANDS['flask run']} --reload"),
+    Row(
+        "Django",
+        "runserver",
+        "no reloader",
+        "django-admin runserver 0.0.0.0:8000 --settings shop.django_site --noreload",
+    ),
     Row("Flask", "granian", "threads", COMMANDS["granian with WSGI"]),
     Row("Flask", "hypercorn", "threads", COMMANDS["hypercorn with WSGI"]),
     # gRPC
@@ -97,6 +128,17 @@ ROWS = [
     Row("gRPC", "grpc.server", "threads", COMMANDS["grpc.server"], GRPC_CALLERS),
     # Task queues
     Row("Celery", "celery", "prefork", COMMANDS["Celery"], TASKS),
+    *(
+        Row("Celery", "celery", pool, f"{COMMANDS['Celery']} --pool {pool}", TASKS)
+        for pool in ("threads", "solo", "gevent")
+    ),
+    Row(
+        "Celery",
+        "celery",
+        "eventlet",
+        f"{COMMANDS['Celery']} --pool eventlet",
+        refusal="does not support eventlet",
+    ),
     # Applications without a hook
     Row(
         "Starlette",

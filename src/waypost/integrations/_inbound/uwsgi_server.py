@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from waypost._client.forks import after_uwsgi_fork
 from waypost._client.os_threads import OsLock, start_thread, unpatched
-from waypost.errors import Invalid
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._inbound.stop_signal import c_handler, set_c_handler
@@ -37,7 +36,8 @@ def register_uwsgi(uwsgi: Any, registration: ServerRegistration, port: int | Non
     """Register the server while its workers are running.
 
     Raises:
-        Invalid: The server's configuration cannot work. The message names the option to change.
+        SystemExit: The configuration cannot work. The message names the option to change. After
+            any other exception, uWSGI would keep running and respond to each request with 500.
     """
     _check_configuration(uwsgi, port)
     search = _address_search(uwsgi, port)
@@ -90,11 +90,11 @@ def _check_configuration(uwsgi: Any, port: int | None) -> None:
             "proxy with port=."
         )
     if problem:
-        raise Invalid(problem)
+        raise SystemExit(problem)
     try:
         signal.signal(signal.SIGURG, signal.getsignal(signal.SIGURG) or signal.SIG_DFL)
     except ValueError:
-        raise Invalid(
+        raise SystemExit(
             "Waypost cannot receive signals in a subinterpreter of uWSGI. Add --single-interpreter."
         ) from None
 

@@ -1,0 +1,184 @@
+"""Test the hooks and the client under gevent, eventlet, uWSGI, gunicorn and Celery."""
+
+import asyncio
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from benchmarks.servers import free_ports
+
+from tests.integrations.callers import caller
+from tests.integrations.replicas import until
+from tests.system.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet, fleet
+from waypost.integrations._inbound import gunicorn_workers
+from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
+from waypost.integrations._inbound.load_meter import LoadMeter
+
+UWSGI = "uwsgi --module shop.caller:app --http-socket 127.0.0.1:8000"
+GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import gevent, gevent.pywsgi, shop.caller
+server = gevent.pywsgi.WSGIServer("127.0.0.1:8000", shop.caller.app)
+gevent.signal_handler(15, server.stop)
+server.serve_forever()
+print("stopped by its own handler")
+"""
+
+
+def healths(there: Fleet) -> list[str]:
+    return [record.health for record in there.records]
+
+
+async def run_to_end(there: Fleet) -> int:
+    there.spawn(port := there.ports[0])
+    await until(lambda: there.processes[port].poll() is not None, START_TIMEOUT_S)
+    return there.processes[port].returncode
+
+
+@pytest.mark.parametrize("when", ["early", "late", "connected"])
+async def test_client_works_whenever_gevent_patches(when: str) -> None:
+    async with empty_fleet(f"python -m shop.greenlets {when}", 1) as there:
+        running = asyncio.create_task(run_to_end(there))
+        await until(lambda: there.records or running.done(), START_TIMEOUT_S)
+        await there.client.drain("orders", there.records[0].instance.id)
+
+        assert await running == 0
+        assert "Traceback" not in there.log
+
+
+@pytest.mark.parametrize(
+    "use", ["connect().blocking().status()", "wsgi.registered(print, 'orders')"]
+)
+def test_eventlet_is_refused(use: str) -> None:
+    script = f"import eventlet; eventlet.monkey_patch(); import waypost; waypost.{use}"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
+
+    assert b"Invalid: Waypost does not support eventlet" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"{UWSGI} --master --processes 2 --die-on-term --py-call-uwsgi-fork-hooks",
+        f"{UWSGI} --master --threads 2 --die-on-term --lazy-apps",
+        UWSGI,
+        "waitress-serve --listen 127.0.0.1:8000 shop.caller:app",
+        shlex.join(["python", "-c", GEVENT]),
+    ],
+    ids=["uwsgi", "uwsgi lazy-apps", "uwsgi without master", "waitress", "gevent"],
+)
+async def test_running_request_finishes_after_the_drain(command: str) -> None:
+    async with fleet(command, 1) as there, caller("aiohttp") as call:
+        (port,) = there.ports
+        response = asyncio.ensure_future(call("GET", f"http://127.0.0.1:{port}/hold"))
+        await until((there.folder / "holding").exists)
+        async with there.client.watch("orders") as watch:
+            await watch.ready()
+            stopping = asyncio.create_task(there.stop(port))
+            seen = [await anext(watch) for _ in range(3)]
+        (there.folder / "holding").unlink()
+
+        assert [change.kind for change in seen] == ["up", "changed", "down"]
+        assert seen[1].record.health == "draining"
+        assert await response == (200, "0")
+        await stopping
+        assert ("stopped by its own handler" in there.log) == ("gevent" in command)
+
+
+async def test_uwsgi_workers_open_their_own_client() -> None:
+    async with fleet(f"{UWSGI} --master --processes 2", 1) as there, caller("aiohttp") as call:
+        assert await call("GET", f"http://127.0.0.1:{there.ports[0]}/") == (200, "1")
+
+
+@pytest.mark.parametrize(
+    ("options", "fix"),
+    [
+        ("--http 127.0.0.1:8000", "--hook-master-start"),
+        ("--socket 127.0.0.1:8000", "port="),
+    ],
+)
+async def test_uwsgi_configuration_that_cannot_work_is_refused(options: str, fix: str) -> None:
+    async with empty_fleet(f"uwsgi --module wsgi:app {options}", 1) as there:
+        assert await run_to_end(there) == 1
+        assert fix in there.log
+
+
+async def test_script_that_imports_the_application_is_silent() -> None:
+    script = """
+import time, waypost
+from waypost.integrations._inbound import server_registration as module
+searches, is_listening = [], module.is_listening
+module.SEARCH_S, module.is_listening = 0, lambda: searches.append(1) or is_listening()
+waypost.wsgi.registered(print, "orders")
+while not searches:
+    time.sleep(0.01)
+"""
+    async with empty_fleet(shlex.join(["python", "-c", script]), 1) as there:
+        assert await run_to_end(there) == 0
+        assert "not registered" not in there.log
+
+
+async def test_gunicorn_is_critical_while_its_workers_hang_after_a_reload() -> None:
+    async with fleet("gunicorn shop.caller:app --bind 127.0.0.1:8000", 1) as there:
+        (there.folder / "stuck").touch()
+        there.processes[there.ports[0]].send_signal(signal.SIGHUP)
+        await until(lambda: healths(there) == ["critical"], START_TIMEOUT_S)
+        assert there.records[0].why == "gunicorn has no working worker"
+
+        (there.folder / "stuck").unlink()
+        await until(lambda: healths(there) == ["passing"])
+
+
+async def test_preloading_gunicorn_is_critical_while_its_worker_is_stopped() -> None:
+    async with fleet("gunicorn wsgi:app -b 127.0.0.1:8000 -c python:shop --preload", 1) as there:
+        worker = int(subprocess.getoutput(f"pgrep -P {there.processes[there.ports[0]].pid}"))
+        os.kill(worker, signal.SIGSTOP)
+        await until(lambda: healths(there) == ["critical"], START_TIMEOUT_S)
+
+        os.kill(worker, signal.SIGCONT)
+        await until(lambda: healths(there) == ["passing"])
+
+
+@pytest.mark.parametrize(
+    ("lifetime_s", "serves", "is_able"),
+    [(1000, False, True), (0.5, True, True), (0.5, False, False)],
+)
+def test_only_a_crash_loop_makes_loaded_workers_unable(
+    monkeypatch: pytest.MonkeyPatch, lifetime_s: float, serves: bool, is_able: bool
+) -> None:
+    now_s, meter, arbiter = 0.0, LoadMeter(), SimpleNamespace(WORKERS={}, num_workers=1)
+    meter.completed = serves
+    monkeypatch.setattr(gunicorn_workers, "monotonic", lambda: now_s)
+    monkeypatch.setattr(gunicorn_workers, "atexit", SimpleNamespace(register=lambda call: call()))
+    workers = GunicornWorkers(arbiter)
+    arbiter.WORKERS[os.getpid()] = SimpleNamespace(age=1)
+    reasons = set()
+    for step in range(200):
+        now_s = step / 4
+        if now_s % lifetime_s == 0:
+            workers.report_loaded(meter)
+        reasons.add(workers.why_unable())
+
+    assert (reasons == {""}) == is_able
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+async def test_celery_worker_is_critical_without_its_broker(pool: str) -> None:
+    (port,) = free_ports(1)
+    async with empty_fleet(f"{COMMANDS['Celery']} --without-mingle --pool {pool}", 1) as there:
+        there.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
+        there.spawn(there.ports[0])
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+        for _ in range(2):
+            with subprocess.Popen(command, cwd=there.folder, stdout=subprocess.DEVNULL) as broker:
+                try:
+                    await until(lambda: healths(there) == ["passing"], START_TIMEOUT_S)
+                finally:
+                    broker.kill()
+            await until(lambda: healths(there) == ["critical"])
+
+        assert "firewall" not in there.log
