@@ -7,6 +7,7 @@ from operator import attrgetter
 from statistics import median
 
 from benchmarks.balancing.world import World
+from waypost.balance import Outcome
 
 
 class LeastRequest:
@@ -24,7 +25,7 @@ class LeastRequest:
         self._open[number := self._pick()] += 1
         return number
 
-    def end(self, number: int, took_s: float) -> None:
+    def end(self, number: int, took_s: float, outcome: Outcome) -> None:
         self._open[number] -= 1
 
 
@@ -42,8 +43,8 @@ class PeakEwma(LeastRequest):
     def _pick(self) -> int:
         return min(self._world.rng.sample(range(len(self._open)), 2), key=self._cost)
 
-    def end(self, number: int, took_s: float) -> None:
-        super().end(number, took_s)
+    def end(self, number: int, took_s: float, outcome: Outcome) -> None:
+        super().end(number, took_s, outcome)
         cost, at = self._seen[number]
         decay = exp((at - self._world.now) / 10)
         self._seen[number] = max(took_s, cost * decay + took_s * (1 - decay)), self._world.now
@@ -103,5 +104,5 @@ class Prequal:
         del probes[next(iter(probes)) if self._drops_oldest else worst.number]
         return best.number
 
-    def end(self, number: int, took_s: float) -> None:
+    def end(self, number: int, took_s: float, outcome: Outcome) -> None:
         """Do nothing, because Prequal uses only the results of its probes."""

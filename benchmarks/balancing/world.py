@@ -10,10 +10,11 @@ import heapq
 from bisect import bisect
 from collections import defaultdict, deque
 from collections.abc import Callable
+from math import inf
 from random import Random
 from typing import NamedTuple, Protocol
 
-from waypost.balance import Endpoint, Pool
+from waypost.balance import Endpoint, Outcome, Pool
 from waypost.balance.load_weights import REPORT_S, LoadWeights
 from waypost.model import Instance, LoadReport, Record
 
@@ -38,6 +39,8 @@ class Setting(NamedTuple):
     speed: Callable[[int, Random], float]
     """Returns the speed of a server. A new speed is sampled every ``DWELL_S`` seconds."""
     clients: int = 100
+    open_max: Callable[[int], float] = lambda _: inf
+    """Returns the number of open requests at which a server rejects new requests immediately."""
 
 
 def with_antagonists(_: int, rng: Random) -> float:
@@ -58,7 +61,7 @@ class Server:
         self._changes = [(n + offset) * DWELL_S for n in range(20)]
         self._speeds = [setting.speed(number, rng) for _ in self._changes]
         self._free = [0.0] * WORKERS
-        self.open = self.completed = 0
+        self.open = self.completed = self.rejected = 0
         self.open_s = self._counted = 0.0
         self.recent: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=16))
         """Recent response times, by the number of requests in flight on arrival. Used by probes."""
@@ -84,7 +87,7 @@ class Client(Protocol):
         """Pick a server and return its index."""
         ...
 
-    def end(self, number: int, took_s: float) -> None: ...
+    def end(self, number: int, took_s: float, outcome: Outcome) -> None: ...
 
 
 class World:
@@ -94,12 +97,14 @@ class World:
         self._setting, self._requests = setting, Random(seed)
         self.rng = Random(-seed - 1_000)
         self.now = 0.0
+        self.rejected = 0
+        """The number of requests that were rejected after the warm-up. They are not retried."""
         self.servers = [Server(n, setting, self._requests) for n in range(setting.servers)]
         self.weighed: list[Pool] = []
         self._weights, self._under_way = LoadWeights(), dict[str, float]()
 
     def run(self, make: Callable[["World"], Client]) -> list[float]:
-        """Run the simulation and return the sorted response times in seconds."""
+        """Run the simulation and return the sorted response times in seconds, except rejections."""
         setting, rng = self._setting, self._requests
         clients = [make(self) for _ in range(setting.clients)]
         rate = setting.load * setting.servers * WORKERS / setting.work_s
@@ -113,7 +118,9 @@ class World:
                 server.count(self.now, -1)
                 server.completed += 1
                 server.recent[were_open].append(self.now - began)
-                clients[client].end(number, self.now - began)
+                is_late = self.now - began >= TIMEOUT_S - 1e-6
+                outcome = "failed_after_sending" if is_late else "success"
+                clients[client].end(number, self.now - began, outcome)
             self.now = arrival
             if self.weighed and arrival >= step * REPORT_S / _STEPS:
                 self._report(step % _STEPS)
@@ -122,6 +129,11 @@ class World:
                 pass
             client = rng.randrange(setting.clients)
             server = self.servers[number := clients[client].begin()]
+            if server.open >= setting.open_max(number):
+                server.rejected += 1
+                self.rejected += arrival > WARM_UP_S
+                clients[client].end(number, 0.0, "overloaded")
+                continue
             end = server.end_of(arrival, work / 1.288 * setting.work_s)
             heapq.heappush(ends, (end, arrival, number, client, server.open))
             server.count(arrival, 1)
@@ -132,10 +144,9 @@ class World:
     def _report(self, step: int) -> None:
         for number, server in list(enumerate(self.servers))[step::_STEPS]:
             server.count(self.now, 0)
-            self._weights.add(
-                LoadReport("s", str(number), server.completed, 0, server.open_s, server.open)
-            )
-            server.completed, server.open_s = 0, 0.0
+            counts = server.completed, server.rejected, server.open_s, server.open
+            self._weights.add(LoadReport("s", str(number), *counts))
+            server.completed, server.rejected, server.open_s = 0, 0, 0.0
         if step == 0:
             self._under_way = self._weights.take()
         elif step == 1:
@@ -156,9 +167,5 @@ class Ours:
         self._pool.start(endpoint := self._pool.pick())
         return int(endpoint.id)
 
-    def end(self, number: int, took_s: float) -> None:
-        self._pool.finish(
-            self._endpoints[number],
-            int(took_s * 1e9),
-            "success" if took_s < TIMEOUT_S - 1e-6 else "failed_after_sending",
-        )
+    def end(self, number: int, took_s: float, outcome: Outcome) -> None:
+        self._pool.finish(self._endpoints[number], int(took_s * 1e9), outcome)

@@ -95,13 +95,12 @@ def test_a_single_failure_weighs_no_more_than_a_slow_answer() -> None:
     assert 1 < bench.ratio(1, 2) < 2
 
 
-def test_a_second_failure_in_a_row_counts_at_once_and_an_answer_ends_it() -> None:
+def test_penalty_lasts_until_the_next_response() -> None:
     bench = Bench(2)
     for which in (0, 1, 0, 1):
         bench.after(10 * MS).observe(which, 40 * MS)
 
-    bench.after(50 * MS).observe(0, MS, ok=False)
-    bench.after(50 * MS).observe(0, MS, ok=False)
+    bench.latency.penalize(bench.endpoints[0])
     assert bench.ratio(0, 1) == pytest.approx(PENALTY, rel=0.05)
 
     bench.after(50 * MS).observe(0, 40 * MS)
@@ -127,6 +126,7 @@ def test_calls_that_were_open_at_the_same_time_fail_once() -> None:
         bench.after(MS).observe(0, 900 * MS, ok=False)
 
     assert bench.ratio(0, 1) < 3
+    assert not bench.endpoints[0].is_out
 
 
 def test_a_call_that_is_given_up_early_says_nothing_and_late_it_is_a_failure() -> None:
@@ -142,19 +142,17 @@ def test_a_call_that_is_given_up_early_says_nothing_and_late_it_is_a_failure() -
 
     for _ in range(2):
         bench.after(200 * MS).observe(0, 200 * MS, ok=None)
-    assert bench.ratio(0, 1) == pytest.approx(PENALTY, rel=0.1)
+    assert bench.endpoints[0].is_out
 
 
-def test_one_that_is_out_is_not_tried_because_another_answers_again() -> None:
-    bench = Bench(3)
-    for which in range(3):
-        bench.observe(which, 40 * MS)
-    for which in (0, 0, 2, 1, 1):  # the third answers meanwhile: the first has a trouble of its own
-        bench.after(10 * MS).observe(which, MS, ok=which == 2)
+def test_estimate_does_not_decay_while_responses_are_not_samples() -> None:
+    bench = Bench(2)
+    for _ in range(60):
+        bench.after(SECOND).observe(1, 40 * MS)
+        bench.latency.hold(bench.endpoints[0])
 
-    bench.after(10 * MS).observe(1, 40 * MS)
-
-    assert bench.ratio(0, 1) == pytest.approx(PENALTY, rel=0.05)
+    assert bench.ratio(0, 1) == pytest.approx(1)
+    assert bench.latency.usual_ns == 40 * MS
 
 
 def test_a_newcomer_is_taken_to_be_as_usual() -> None:
@@ -193,6 +191,7 @@ def test_a_night_without_calls_makes_nobody_faster() -> None:
     bench = Bench(2)
     for which in (0, 1, 0, 0):
         bench.after(SECOND).observe(which, MS, ok=which == 1)
+    bench.latency.penalize(bench.endpoints[0])
     before = bench.ratio(0, 1)
 
     bench.after(12 * 3_600 * SECOND).observe(1, MS)
@@ -217,8 +216,7 @@ def test_moving_the_origin_changes_no_comparison() -> None:
     bench = Bench(3)
     for _ in range(2_999):
         bench.after(SECOND).observe(0, 50 * MS)
-    for _ in range(2):
-        bench.after(2 * MS).observe(1, MS, ok=False)
+    bench.latency.penalize(bench.endpoints[1])
     before = bench.ratio(1, 0)
 
     bench.after(SECOND).observe(0, 50 * MS)

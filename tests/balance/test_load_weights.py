@@ -2,7 +2,7 @@
 
 import pytest
 from benchmarks.balancing import world
-from benchmarks.balancing.__main__ import p99_ms
+from benchmarks.balancing.__main__ import p99_ms, rejected_percent
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,6 +37,14 @@ def test_the_queues_of_workers_add_up_and_those_of_one_worker_do_not() -> None:
     assert not beside_two_sound_ones(*[LoadReport("s", "c", open=2)] * 2).take()
 
 
+def test_failures_that_all_instances_report_reduce_no_weight() -> None:
+    weights = LoadWeights()
+    for name, failed in zip("abc", (2, 3, 4), strict=True):
+        weights.add(LoadReport("s", name, 10, failed, 0.5, 2))
+
+    assert not weights.take()
+
+
 COUNTS, NUMBERS = st.integers(0, 10**9), st.floats(0, 1e9)
 
 
@@ -63,3 +71,10 @@ def test_on_unequal_servers_the_tail_is_a_fifth_of_least_request(
     setting = "20 unequal, load 0.7"
 
     assert p99_ms(setting, "ours", 0) < 0.2 * p99_ms(setting, "least request", 0)
+
+
+def test_with_load_shedding_few_calls_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(world, "WARM_UP_S", 2.0)
+    monkeypatch.setattr(world, "MEASURED_S", 2.0)
+
+    assert rejected_percent("one is full", "ours", 0) < 1

@@ -21,7 +21,7 @@ def test_one_that_fails_fast_gets_less_than_its_fair_share(seed: int, consumers:
 
     service.run(15, calls_per_s=CALLS_PER_S)
 
-    # A consumer needs two failures to know; the fair share would be 5 % of 6,000 calls.
+    # A consumer needs three failures to know; the fair share would be 5 % of 6,000 calls.
     failures = sum(not call.ok for call in service.calls)
     assert failures <= 4 * consumers + 10
     assert service.shares()["i07"] < 0.5 / INSTANCES

@@ -93,7 +93,7 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
 @pytest.mark.parametrize("gives_up", [asyncio.CancelledError(), TimeoutError()], ids=repr)
 @pytest.mark.parametrize(("deadline_ms", "pause_ms"), [(200, 0), (50, 0), (200, 1_000)])
 @pytest.mark.parametrize("policy", POLICIES)
-def test_an_instance_that_hangs_gets_three_of_sixty_calls_whoever_sets_the_deadline(
+def test_an_instance_that_hangs_gets_four_of_sixty_calls_whoever_sets_the_deadline(
     policy: str,
     loop: asyncio.AbstractEventLoop,
     seed: int,
@@ -107,7 +107,7 @@ def test_an_instance_that_hangs_gets_three_of_sixty_calls_whoever_sets_the_deadl
     consumer.deadline_ms = deadline_ms
     consumer.gives_up = gives_up
 
-    assert consumer.call(60, pause_ms=pause_ms)["hangs"] <= 3
+    assert consumer.call(60, pause_ms=pause_ms)["hangs"] <= 4
 
 
 @SEEDS

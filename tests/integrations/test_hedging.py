@@ -115,7 +115,7 @@ async def test_losing_hedge_is_closed_without_blame(name: str) -> None:
 
             assert (await result).status == 200
             await until(lambda: not service_of(balancer).in_flight)
-            assert not any(e.failures or e.waited_ns for e in service_of(balancer).pool.endpoints)
+            assert not any(e.strikes or e.waited_ns for e in service_of(balancer).pool.endpoints)
 
 
 @BOTH_KINDS
@@ -125,7 +125,7 @@ async def test_instance_that_hangs_is_blamed(name: str) -> None:
         async with caller(name, balancer) as call:
             await call("GET", URL)
 
-        blamed = [e.instance.port for e in service_of(balancer).pool.endpoints if e.failures]
+        blamed = [e.instance.port for e in service_of(balancer).pool.endpoints if e.strikes]
         assert blamed == there.requests[:1]
 
 
@@ -140,7 +140,7 @@ async def test_instance_is_not_blamed_for_a_page_that_is_slow_everywhere(name: s
             there.go_on.set()
             await result
 
-        assert not any(e.failures or e.waited_ns for e in service_of(balancer).pool.endpoints)
+        assert not any(e.strikes or e.waited_ns for e in service_of(balancer).pool.endpoints)
 
 
 @EVERY_CALLER

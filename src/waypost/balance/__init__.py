@@ -1,8 +1,8 @@
 """Client-side load balancing, which picks an instance for each call and learns from the outcome.
 
 ``Pool`` is the entry point. It tracks each instance as an ``Endpoint``, and combines one of four
-policies with latency estimates (``latency``), outlier ejection (``outliers``) and traffic shares
-(``shares``). ``load_weights`` runs in the registry.
+policies with latency estimates (``latency``), outlier ejection (``outliers``), rejection rates
+(``overload``) and traffic shares (``shares``). ``load_weights`` runs in the registry.
 
 The package performs no I/O. Its clock and random numbers are injected, so simulations run the same
 code.

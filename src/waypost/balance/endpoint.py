@@ -20,8 +20,9 @@ class Endpoint:
         id: The instance id.
         record: The latest record from the registry.
         in_flight: The number of calls that have started but not ended.
-        failed_at_ns: The time of the first failure since the last success, or None.
+        failed_at_ns: The time of the first failure since the last response, or None.
         is_out: Whether two consecutive calls have failed.
+        is_unmeasured: Whether the latest call ended without a latency sample.
         waited_ns: The total duration of abandoned calls since the last success or failure.
         sampled_at_ns: The end of the latest call, on the decay clock of ``Latency``, or None.
         cost: A positive latency score, which is only meaningful relative to other costs in the same
@@ -31,38 +32,55 @@ class Endpoint:
         load_weight: The weight that the registry derived from load reports, where 1 is normal.
         joined_ns: The start of the current or upcoming slow start, or None if there is none.
         known_until_s: The time until which fast, successful calls need not be measured.
-        failures: The number of consecutive failures.
+        strikes: The evidence from consecutive failures that the instance is broken.
+        last_failure_ns: The time of the latest failure.
         failure_rate: The moving average of the fraction of calls that fail.
+        lasting_failure_rate: The same average over a longer period.
+        calls: The number of calls that the failure rates are based on.
         responses: The number of responses in the current latency sample.
         log_sum: The sum of the logarithms of the response times in the current sample.
+        log_squares: The sum of the squares of those logarithms.
         last_ns: The latest response time.
         typical_ns: The geometric mean response time of the last complete sample.
+        spread: The standard deviation of the logarithms in the last complete sample.
         is_slow: Whether the last complete sample was much slower than those of other instances.
         ejected_ns: The duration of the latest ejection, or 0.
         returns_ns: The time at which the latest ejection ends.
         why_ejected: The reason for the latest ejection.
+        rejections: The number of consecutive calls that the instance rejected as overloaded.
+        rejection_rate: The moving average of the fraction of calls that are rejected.
+        overloaded_until_ns: The time until which the rejections can reduce the share.
     """
 
     __slots__ = (
+        "calls",
         "cost",
         "ejected_ns",
         "failed_at_ns",
         "failure_rate",
-        "failures",
         "id",
         "in_flight",
         "is_out",
         "is_slow",
+        "is_unmeasured",
         "joined_ns",
         "known_until_s",
+        "last_failure_ns",
         "last_ns",
+        "lasting_failure_rate",
         "load_weight",
+        "log_squares",
         "log_sum",
+        "overloaded_until_ns",
         "record",
+        "rejection_rate",
+        "rejections",
         "responses",
         "returns_ns",
         "sampled_at_ns",
         "share",
+        "spread",
+        "strikes",
         "typical_ns",
         "waited_ns",
         "why",
@@ -74,7 +92,7 @@ class Endpoint:
         self.record = record
         self.in_flight = 0
         self.failed_at_ns: int | None = None
-        self.is_out = False
+        self.is_out = self.is_unmeasured = False
         self.waited_ns = 0
         self.sampled_at_ns: int | None = None
         self.cost = 1.0
@@ -83,9 +101,13 @@ class Endpoint:
         self.load_weight = 1.0
         self.joined_ns: int | None = None
         self.known_until_s = 0.0
+        # The ``overload`` module maintains these fields.
+        self.rejections = self.overloaded_until_ns = 0
+        self.rejection_rate = 0.0
         # The ``outliers`` module maintains the remaining fields.
-        self.failures = self.responses = self.last_ns = 0
-        self.failure_rate = self.log_sum = self.typical_ns = 0.0
+        self.calls = self.last_failure_ns = self.responses = self.last_ns = 0
+        self.strikes = self.failure_rate = self.lasting_failure_rate = 0.0
+        self.log_sum = self.log_squares = self.typical_ns = self.spread = 0.0
         self.is_slow = False
         self.ejected_ns = self.returns_ns = 0
         self.why_ejected = ""

@@ -6,11 +6,12 @@ half-life of 6.9 s. Because old samples decay, a slow instance is eventually tri
 
 A single call has limited influence, because any instance can be slow once. An instance's first
 response is ignored, and later responses count as at most ``SLOWEST`` times the average. A failure
-also counts as ``SLOWEST``, so that an instance that fails quickly does not appear fast. A second
-consecutive failure immediately sets the ratio to ``PENALTY``, which stops traffic to the instance.
-The instance is tried again after about half a minute. If all instances failed together, they are
-tried again as soon as one of them recovers. Overlapping calls do not count as consecutive failures,
-because one glitch may have caused both.
+also counts as ``SLOWEST``, so that an instance that fails quickly does not appear fast. When
+``outliers`` finds that an instance is broken, its ratio is set to ``PENALTY``. This stops traffic
+to the instance for about half a minute, even if too few instances remain to eject it.
+
+A client error or a rejection is not a sample. It keeps the estimate from decaying, or else an
+instance that returns nothing else would soon appear to be the fastest.
 
 If the caller abandons a call, the time that it waited is only a lower bound for the response time.
 Abandoned calls are ignored until their total duration without a response exceeds ``PATIENCE`` times
@@ -52,7 +53,7 @@ SLOWEST = 8.0
 The cap keeps a single pause from dominating an instance's latency estimate.
 """
 PENALTY = 50.0
-"""The relative latency that is assigned to an instance after two consecutive failures.
+"""The relative latency that is assigned to a broken instance.
 
 The penalty decays to a normal value in about half a minute, and the instance then receives calls
 again.
@@ -135,27 +136,37 @@ class Latency:
                 return False
             endpoint.waited_ns = 0
         self._advance()
-        ratio = self._ratio(elapsed_ns) if ok else SLOWEST
         if ok:
             self._trust(endpoint)
-        elif self._has_failed_before(endpoint, elapsed_ns):
-            endpoint.is_out = True
-        if endpoint.is_out:
-            endpoint.cost = PENALTY * self.unit()
-        elif endpoint.sampled_at_ns is None:
+        elif endpoint.failed_at_ns is None:
+            endpoint.failed_at_ns = self.last_contact_ns
+        elif self.last_contact_ns - elapsed_ns >= endpoint.failed_at_ns:
+            endpoint.is_out = True  # Overlapping calls don't count, as one glitch may fail both.
+        self._blend(endpoint, self._ratio(elapsed_ns) if ok else SLOWEST)
+        return True
+
+    def hold(self, endpoint: Endpoint) -> None:
+        """Record a response that is not a sample. A low estimate moves toward the average."""
+        self._advance()
+        self._trust(endpoint)
+        self._blend(endpoint, max(endpoint.cost / self.unit(), 1))
+
+    def penalize(self, endpoint: Endpoint) -> None:
+        """Give a broken instance a high estimate, which its next response resets."""
+        endpoint.cost, endpoint.is_out = PENALTY * self.unit(), True
+
+    def _blend(self, endpoint: Endpoint, ratio: float) -> None:
+        if endpoint.sampled_at_ns is None:
             endpoint.cost = self.unit()
         else:
             weight = 1 - exp((endpoint.sampled_at_ns - self._now_ns) / TAU_NS)
             endpoint.cost += ratio * weight * self.unit()
         endpoint.sampled_at_ns = self._now_ns
-        if not ok and endpoint.failed_at_ns is None:
-            endpoint.failed_at_ns = self.last_contact_ns
-        return True
 
     def _trust(self, endpoint: Endpoint) -> None:
-        """Record a successful call.
+        """Record that an instance has responded, which ends its consecutive failures.
 
-        If the instance has just recovered, also clear the penalty of other instances that failed
+        If the instance has just recovered, also reset the estimates of other instances that failed
         during the same outage.
         """
         if endpoint.is_out:
@@ -183,11 +194,6 @@ class Latency:
         self._responses += 1
         self.usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)
         return ratio
-
-    def _has_failed_before(self, endpoint: Endpoint, elapsed_ns: int) -> bool:
-        """Return True if the endpoint failed before this call began and has not succeeded since."""
-        failed_at_ns = endpoint.failed_at_ns
-        return failed_at_ns is not None and self.last_contact_ns - elapsed_ns >= failed_at_ns
 
     def _advance(self) -> None:
         last_contact_ns = self._clock()

@@ -12,6 +12,9 @@ The two sampled instances are distinct. If they could be the same, a pool of two
 pick the busier one a quarter of the time. In a tie, the first sampled instance wins, which is also
 a random choice.
 
+An instance that returns errors immediately always has the fewest calls in flight and reports no
+load. While its calls yield no latency samples, it therefore gains nothing from either number.
+
 These properties assume uniform sampling. If traffic shares or load weights differ, sampling is
 weighted by them, and the two samples may be the same instance. Registered weights have no effect,
 except that 0 drains an instance.
@@ -43,7 +46,12 @@ class LeastResponseTime:
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
         """Set the endpoints to pick from."""
-        weights = [endpoint.share * endpoint.load_weight for endpoint in endpoints]
+        measured = [each.load_weight for each in endpoints if not each.is_unmeasured]
+        usual = sum(measured) / len(measured) if measured else 1.0
+        weights = [
+            each.share * (min(each.load_weight, usual) if each.is_unmeasured else each.load_weight)
+            for each in endpoints
+        ]
         is_even = min(weights) == max(weights)
         self._endpoints = endpoints if is_even else lottery(endpoints, weights, self._random())
 
@@ -61,8 +69,11 @@ class LeastResponseTime:
         a = endpoints[i]
         b = endpoints[i - 1 - pair // n]
         self.compared = a, b
+        b_in_flight = b.in_flight
+        if b.is_unmeasured and not a.is_unmeasured:
+            b_in_flight = max(b_in_flight, a.in_flight)
         if a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost:
-            return a if a.in_flight <= b.in_flight else b
-        return a if a.cost * (a.in_flight + 1) <= b.cost * (b.in_flight + 1) else b
+            return a if a.in_flight <= b_in_flight else b
+        return a if a.cost * (a.in_flight + 1) <= b.cost * (b_in_flight + 1) else b
 
     pick = choose

@@ -14,6 +14,7 @@ without traffic soon returns to the normal weight.
 from bisect import bisect_left
 from collections.abc import Collection
 from itertools import accumulate
+from statistics import median_low
 from typing import Final
 
 from waypost.model import InstanceId, LoadReport
@@ -52,7 +53,8 @@ The offset keeps differences of about a millisecond from affecting the weights.
 _FAILURE: Final = 8
 """Each failure counts as this many typical response times.
 
-Without this penalty, an instance that fails quickly would appear fast.
+Without this penalty, an instance that fails quickly would appear fast. Rejections are
+reported as failures too.
 """
 _ROUNDS_OPEN: Final = 4
 """The number of weight updates for which a reported count of open requests stays valid.
@@ -114,10 +116,16 @@ class LoadWeights:
         for sums in self._sums.values():
             sums.open = sum(n for at, n in sums.by_process.values() if now - at <= _ROUNDS_OPEN)
         usual_s, usual_open = _usual(self._sums.values())
+        # Failures that all instances have, as from a bad path or a per-user rate limit, say nothing
+        # about any of them. Up to twice the median rate is noise.
+        normal_rate = 2 * median_low(
+            s.failed and s.failed / (s.completed + s.failed) for s in self._sums.values()
+        )
         weights: dict[InstanceId, float] = {}
         for name, sums in self._sums.items():
             usual_times = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
-            speed = (sums.completed + sums.failed + 1) / (usual_times + _FAILURE * sums.failed + 1)
+            failed = max(sums.failed - normal_rate * (sums.completed + sums.failed), 0)
+            speed = (sums.completed + failed + 1) / (usual_times + _FAILURE * failed + 1)
             room = (1 + usual_open) / (1 + sums.open)
             weight = min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT
             if weight < 0.9:

@@ -1,17 +1,25 @@
 """Detects instances that fail more often or respond more slowly than their peers.
 
-Every rule compares an instance with the median of the other instances. A problem that affects all
-instances, such as a database outage, therefore does not cause any ejections.
+Every rule compares an instance with the other instances. A problem that affects all instances, such
+as a database outage or a path that always fails, therefore does not cause any ejections.
+
+Consecutive failures are counted as *strikes*. If the request may be at fault, a further failure is
+a strike only if another instance has served a call in the meantime. A burst of bad requests, or one
+request that fails on several instances, is therefore one strike at most. Timeouts are an exception,
+because each one keeps a caller waiting.
 
 Sources: Envoy's outlier detection, and gRFC A50.
 """
 
 from collections.abc import Sequence
-from math import exp, log
-from statistics import median_low
-from typing import Final
+from math import exp, log, sqrt
+from statistics import fmean, median, median_low
+from typing import Final, Literal
 
 from waypost.balance.endpoint import Endpoint
+
+Failure = Literal["unsent", "timeout", "error"]
+"""The kinds of failure, from the strongest evidence against an instance to the weakest."""
 
 EJECTED_NS: Final = 20_000_000_000
 """The duration of an instance's first ejection, which is close to Envoy's default of 30 s.
@@ -31,7 +39,21 @@ _STEP: Final = 1 / 32
 
 The weight is small so that a few isolated failures cannot cause an ejection.
 """
-_UNLIKELY: Final = 1e-4
+_LASTING_STEP: Final = 1 / 256
+"""The weight of each call in the lasting failure rate.
+
+This rate remembers a path that always fails even if only one call in a hundred uses the path.
+"""
+_STRIKES: Final = 3
+"""The minimum number of strikes for an ejection.
+
+Two bad requests often reach the same instance before any other instance has received one.
+"""
+_STRIKE_UNSENT: Final = 1.5
+"""The strikes for a failure before sending. The request cannot be at fault, so two are enough."""
+_STRIKE_OVERLAPPING: Final = 0.5
+"""The strikes for a call that overlaps the previous failure, as one glitch may have caused both."""
+_UNLIKELY: Final = 1e-6
 """The significance level for ejecting an instance after consecutive failures.
 
 The pool computes the probability of the failure streak from the failure rate of the other
@@ -53,6 +75,14 @@ _SLOWER_NS: Final = 50_000_000
 
 The minimum prevents jitter in a very fast service from causing ejections.
 """
+_OWN_SPREADS: Final = 2.0
+_USUAL_SPREADS: Final = 1.5
+"""How many standard deviations an outlier's latency must be above the median, on a log scale.
+
+If response times vary widely, as the lengths of streams do, a few long calls are not evidence of a
+slow instance. The first limit refers to the instance's own calls, and the second to those of the
+other instances. Higher values delay the ejections in ``benchmarks/balancing``.
+"""
 RESPONSES_JUDGED: Final = 8
 """The number of responses that are averaged into one latency sample.
 
@@ -60,37 +90,72 @@ Averaging keeps a single slow response from making the instance appear slow.
 """
 
 
-def note_response(endpoint: Endpoint, elapsed_ns: int) -> bool:
-    """Record a successful response. Return True if it completes a latency sample."""
-    endpoint.failures, endpoint.last_ns = 0, elapsed_ns
-    endpoint.failure_rate *= 1 - _STEP
+def note_latency(endpoint: Endpoint, elapsed_ns: int) -> bool:
+    """Record the duration of a successful call. Return True if it completes a latency sample."""
+    logarithm = log(elapsed_ns + 1)  # The geometric mean reduces the effect of spikes.
+    endpoint.last_ns = elapsed_ns
     endpoint.responses += 1
-    endpoint.log_sum += log(elapsed_ns + 1)  # The geometric mean reduces the effect of spikes.
+    endpoint.log_sum += logarithm
+    endpoint.log_squares += logarithm * logarithm
     if endpoint.responses < RESPONSES_JUDGED:
         return False
-    endpoint.typical_ns = exp(endpoint.log_sum / RESPONSES_JUDGED)
-    endpoint.responses, endpoint.log_sum = 0, 0.0
+    mean = endpoint.log_sum / RESPONSES_JUDGED
+    endpoint.typical_ns = exp(mean)
+    endpoint.spread = sqrt(max(endpoint.log_squares / RESPONSES_JUDGED - mean * mean, 0))
+    endpoint.responses, endpoint.log_sum, endpoint.log_squares = 0, 0.0, 0.0
     return True
 
 
-def note_failure(endpoint: Endpoint) -> None:
-    endpoint.failures += 1
-    endpoint.failure_rate += (1 - endpoint.failure_rate) * _STEP
+def note_served(endpoint: Endpoint) -> None:
+    """Record a success or a client error."""
+    endpoint.strikes = 0.0
+    _update_rates(endpoint, 0)
 
 
-def why_failing(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
+def kind_of_sent_failure(elapsed_ns: int, patience_ns: float) -> Failure:
+    """Classify a failure as a timeout if it took much longer than a normal call."""
+    return "timeout" if elapsed_ns >= max(patience_ns, _SLOWER_NS) else "error"
+
+
+def note_failure(
+    endpoint: Endpoint, failure: Failure, began_ns: int, now_ns: int, served_ns: int
+) -> None:
+    """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
+    others_work = served_ns >= min(endpoint.last_failure_ns, began_ns)
+    if endpoint.strikes and began_ns < endpoint.last_failure_ns:
+        endpoint.strikes += _STRIKE_OVERLAPPING if others_work else 0
+    elif failure == "unsent":
+        endpoint.strikes += _STRIKE_UNSENT
+    elif failure == "timeout" or others_work or not endpoint.strikes:
+        endpoint.strikes += 1
+    endpoint.last_failure_ns = now_ns
+    _update_rates(endpoint, 1)
+
+
+def _update_rates(endpoint: Endpoint, failed: int) -> None:
+    endpoint.calls += 1
+    endpoint.failure_rate += (failed - endpoint.failure_rate) * _STEP
+    step = max(1 / endpoint.calls, _LASTING_STEP)
+    endpoint.lasting_failure_rate += (failed - endpoint.lasting_failure_rate) * step
+
+
+def why_failing(endpoint: Endpoint, failure: Failure, peers: Sequence[Endpoint]) -> str:
     """Return the reason to eject an instance that has just failed, or "" if there is none."""
     others = [each for each in peers if each is not endpoint]
-    if not others or median_low(each.failures for each in others):
+    working = [each for each in others if each.strikes < _STRIKES]
+    if not working:
         return ""
-    usual = median_low(each.failure_rate for each in others)
-    # One glitch can make several concurrent calls fail, so require five failures by default.
-    # Require only two if the failed calls did not overlap (``is_out``) or if the instance has been
-    # ejected before.
-    enough = 2 if endpoint.is_out or endpoint.ejected_ns else 5
-    if endpoint.failures >= enough and usual**endpoint.failures < _UNLIKELY:
-        return f"it failed {endpoint.failures} calls in a row"
-    if endpoint.failure_rate > max(_FAILING, _TIMES_WORSE * usual):
+    are_others_failing = median_low(each.strikes for each in others) > 0
+    rates = [max(each.failure_rate, each.lasting_failure_rate) for each in working]
+    chance = fmean(rates)
+    if failure == "error":  # A few calls without an error do not show that errors are rare.
+        chance = max(chance, _FAILING / (1 + sum(each.calls for each in working)))
+    elif failure == "unsent" and not are_others_failing:  # No request explains this failure.
+        chance = 0.0
+    if endpoint.strikes >= _STRIKES and chance**endpoint.strikes < _UNLIKELY:
+        return "it failed several calls in a row"
+    usual = median(rates)
+    if not are_others_failing and endpoint.failure_rate > max(_FAILING, _TIMES_WORSE * usual):
         return (
             f"it fails {endpoint.failure_rate:.0%} of its calls, compared with {usual:.0%} "
             "for other instances"
@@ -109,9 +174,11 @@ def why_slow(endpoint: Endpoint, peers: Sequence[Endpoint]) -> str:
     endpoint.is_slow = False
     if own_ns < _SLOWER_NS:
         return ""
-    others = [max(e.typical_ns, e.last_ns) for e in peers if e.typical_ns and e is not endpoint]
-    usual_ns = median_low(others or [own_ns])
-    endpoint.is_slow = own_ns > max(_TIMES_WORSE * usual_ns, usual_ns + _SLOWER_NS)
+    others = [each for each in peers if each.typical_ns and each is not endpoint] or [endpoint]
+    usual_ns = median_low(max(each.typical_ns, each.last_ns) for each in others)
+    usual_spread = median_low(each.spread for each in others)
+    noise = exp(max(_OWN_SPREADS * endpoint.spread, _USUAL_SPREADS * usual_spread))
+    endpoint.is_slow = own_ns > max(max(_TIMES_WORSE, noise) * usual_ns, usual_ns + _SLOWER_NS)
     if was_slow and endpoint.is_slow:
         return (
             f"it responds in {own_ns / 1e6:.0f} ms, compared with {usual_ns / 1e6:.0f} ms for "

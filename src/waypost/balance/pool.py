@@ -9,10 +9,10 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Literal, NoReturn
 
 from waypost._protocol.host_port import join_host_port
-from waypost.balance import outliers
+from waypost.balance import outliers, overload
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
-from waypost.balance.latency import Latency
+from waypost.balance.latency import PATIENCE, Latency
 from waypost.balance.least_response_time import LeastResponseTime
 from waypost.balance.outcome import Outcome
 from waypost.balance.policy import Policy, Rng
@@ -58,14 +58,19 @@ SAMPLE_SIZE = 16
 
 Sampling keeps the cost of these operations independent of the pool size.
 """
+_SHARING_PAUSE_NS = 100_000
+"""The minimum time between two updates of the shares for overload, per instance in the pool.
+
+An update takes about a microsecond per instance, so a flood of rejections costs little CPU time.
+"""
 
 
 class Pool:
     """A load balancer over the instances of one service.
 
     Pass the service's records to ``replace``. For each call, use ``pick`` and ``start``, followed
-    by either ``finish`` or ``abandon``. The pool learns from the outcomes, and ejects instances
-    that fail or are slow.
+    by either ``finish`` or ``abandon``. The pool learns from the outcomes. It ejects instances
+    that fail or are slow, and sends fewer calls to overloaded instances.
 
     ``pick`` may run concurrently with ``replace``, and sees either the old or the new instances. If
     several threads share a pool, ``replace``, ``start``, ``finish`` and ``abandon`` need a common
@@ -115,6 +120,10 @@ class Pool:
         self._clock = clock
         self._began_ns: int | None = None
         """The time at which the first call ended."""
+        self._served_ns = -NEVER
+        """The time of the latest success or client error on any instance."""
+        self._shared_ns = 0
+        """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
         self._expected: list[Endpoint] = []
         self._preferred: tuple[Endpoint, ...] = ()
@@ -172,7 +181,7 @@ class Pool:
         if now_ns >= self._weights_end_ns:
             self.weigh({})
         due_ns = assign_shares(self.endpoints, self._expected, self._zone, now_ns)
-        self._due_ns = min(due_ns, self._weights_end_ns)
+        self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
         self._preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)
         self._latency.replace(self._preferred)
         if self._preferred:
@@ -230,7 +239,7 @@ class Pool:
             elapsed_ns: The duration of the call, in nanoseconds.
             outcome: How the call ended, such as "success". See ``Outcome``.
         """
-        self._end(endpoint, elapsed_ns, outcome in ("success", "client_error"))
+        self._end(endpoint, elapsed_ns, outcome)
 
     def abandon(self, endpoint: Endpoint, elapsed_ns: int = 0) -> None:
         """Record that the caller stopped waiting for a call.
@@ -245,21 +254,25 @@ class Pool:
         """
         self._end(endpoint, elapsed_ns, None)
 
-    def _end(self, endpoint: Endpoint, elapsed_ns: int, ok: bool | None) -> None:
+    def _end(self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
         endpoint.in_flight -= 1
         assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
-        if not self._latency.observe(endpoint, elapsed_ns, ok):
+        ok = outcome and outcome == "success"
+        if outcome in ("client_error", "overloaded"):
+            self._latency.hold(endpoint)
+        elif not self._latency.observe(endpoint, elapsed_ns, ok):
             return
-        now_ns, why = self._latency.last_contact_ns, ""
-        is_sound = ok and elapsed_ns < KNOWN_S * 1e9 and endpoint.failure_rate < 0.001
-        endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_sound else 0.0
+        now_ns = self._latency.last_contact_ns
         if self._began_ns is None:
             self._began_ns = now_ns
-        if not ok:
-            outliers.note_failure(endpoint)
-            why = outliers.why_failing(endpoint, self._peers())
-        elif outliers.note_response(endpoint, elapsed_ns):
-            why = outliers.why_slow(endpoint, self._peers())
+        endpoint.is_unmeasured = not ok
+        why = self._judge(endpoint, elapsed_ns, outcome, now_ns)
+        is_sound = ok and endpoint.failure_rate + endpoint.rejection_rate < 0.001
+        is_known = is_sound and elapsed_ns < KNOWN_S * 1e9
+        endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_known else 0.0
+        if endpoint.overloaded_until_ns > now_ns:
+            pause_ns = len(self.endpoints) * _SHARING_PAUSE_NS
+            self._due_ns = min(self._due_ns, self._shared_ns + pause_ns)
         if why and endpoint.returns_ns <= now_ns:
             outliers.eject(endpoint, why, now_ns, self._random())
             self._share_out(now_ns)
@@ -269,6 +282,30 @@ class Pool:
             self._share_out(now_ns)
         elif now_ns >= self._due_ns:
             self._share_out(now_ns)
+
+    def _judge(
+        self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome | None, now_ns: int
+    ) -> str:
+        """Update an endpoint's statistics, and return the reason to eject it, or ""."""
+        if outcome == "overloaded":
+            overload.note_rejection(endpoint, now_ns)
+            return ""
+        if outcome in ("success", "client_error"):
+            self._served_ns = now_ns
+            overload.note_acceptance(endpoint)
+            outliers.note_served(endpoint)
+            has_sample = outcome == "success" and outliers.note_latency(endpoint, elapsed_ns)
+            return outliers.why_slow(endpoint, self._peers()) if has_sample else ""
+        failure: outliers.Failure = "unsent"
+        if outcome != "failed_before_sending":
+            failure = outliers.kind_of_sent_failure(elapsed_ns, PATIENCE * self._latency.usual_ns)
+        outliers.note_failure(endpoint, failure, now_ns - elapsed_ns, now_ns, self._served_ns)
+        peers = self._peers()
+        for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
+            peer.known_until_s = 0.0
+        if why := outliers.why_failing(endpoint, failure, peers):
+            self._latency.penalize(endpoint)
+        return why
 
     def _have_all_left_failed(self, now_ns: int) -> bool:
         have_failed = all(each.is_out for each in self._preferred)

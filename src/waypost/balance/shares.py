@@ -1,4 +1,4 @@
-"""Computes each healthy instance's traffic share from ejections, slow start and zone preference.
+"""Computes each healthy instance's traffic share from ejections, slow start, overload and zones.
 
 Policies only see the resulting shares, so these features work with every policy and add no cost to
 a pick.
@@ -6,9 +6,10 @@ a pick.
 Source: Envoy's slow start, panic threshold and overprovisioning factor.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
+from waypost.balance import overload
 from waypost.balance.endpoint import Endpoint
 
 SLOW_START_NS: Final = 10_000_000_000
@@ -68,18 +69,24 @@ def assign_shares(
         # traffic. Give every instance its full share.
         for endpoint in usable:
             endpoint.share, endpoint.why = 1.0, ""
+    reductions = overload.reductions(usable, now_ns)
+    for endpoint, factor in reductions.items():
+        endpoint.share, endpoint.why = endpoint.share * factor, "overloaded"
+        due_ns = min(due_ns, endpoint.overloaded_until_ns)
     if zone:
-        _prefer_zone(usable, sum(each.instance.zone == zone for each in expected), zone)
+        _prefer_zone(usable, reductions, sum(each.instance.zone == zone for each in expected), zone)
     return due_ns
 
 
-def _prefer_zone(usable: list[Endpoint], expected_here: int, zone: str) -> None:
-    here = [each for each in usable if each.instance.zone == zone]
+def _prefer_zone(
+    usable: list[Endpoint], reductions: Mapping[Endpoint, float], expected_here: int, zone: str
+) -> None:
+    here = sum(reductions.get(each, 1) for each in usable if each.instance.zone == zone)
     elsewhere = [each for each in usable if each.instance.zone != zone]
     if not here or not elsewhere:
         return
-    local_share = min(1.0, _OVERPROVISIONING * len(here) / expected_here)
-    spilled = min(1.0, (1 - local_share) / local_share * len(here) / len(elsewhere))
+    local_share = min(1.0, _OVERPROVISIONING * here / expected_here)
+    spilled = min(1.0, (1 - local_share) / local_share * here / len(elsewhere))
     for endpoint in elsewhere:
         endpoint.share *= spilled
         endpoint.why = f"not in zone {zone}"
