@@ -220,8 +220,11 @@ def _end(content: aiohttp.StreamReader, body: OpenBody) -> None:
     # aiohttp sets a plain ClientConnectionError when the caller closes the response.
     elif error is not None and type(error) is not aiohttp.ClientConnectionError:
         body.fail(error)
-    elif isinstance(sys.exception(), asyncio.CancelledError | TimeoutError):
-        body.fail(asyncio.CancelledError())
+    elif isinstance(cause := sys.exception(), asyncio.CancelledError | TimeoutError):
+        if isinstance(cause, TimeoutError) or not content.total_bytes:
+            body.fail(asyncio.CancelledError())
+        else:  # The caller may merely have stopped a stream that was still flowing.
+            body.arrive()
     else:
         body.close()
 

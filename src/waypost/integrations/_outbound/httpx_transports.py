@@ -7,7 +7,7 @@ be retried.
 
 import ssl
 import sys
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import cache, cached_property
 from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
@@ -94,20 +94,14 @@ class _InstanceUrl:
 class _FollowedStream:
     """A response stream that reports its reads and its end to an ``OpenBody``."""
 
-    _chunks: AsyncIterator[bytes]
-
     def __init__(self, stream: Any, body: OpenBody) -> None:
         self._stream, self._body = stream, body
 
     def __iter__(self) -> Iterator[bytes]:
         return self._body.chunks(iter(self._stream))
 
-    def __aiter__(self) -> Self:
-        self._chunks = aiter(self._stream)
-        return self
-
-    def __anext__(self) -> Awaitable[bytes]:
-        return self._body.next_chunk(self._chunks)
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self._body.async_chunks(aiter(self._stream))
 
     def close(self) -> None:
         self._body.close()

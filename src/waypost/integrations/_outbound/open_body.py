@@ -8,15 +8,20 @@ Invariants:
   and the next call to the service records it.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from time import monotonic_ns
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from waypost._client.service import StartedCall
 from waypost.balance import Outcome
 from waypost.integrations._outbound.call_report import AttemptReport
 from waypost.integrations._outbound.route import Route
 
+_STALLED_NS: Final = 250_000_000
+"""The shortest silence that counts as a stalled body when the caller stops waiting.
+
+The OpenAI SDK cancels its last read after 0.1 seconds, although the response is complete by then.
+"""
 _T = TypeVar("_T")
 
 
@@ -33,7 +38,8 @@ class OpenBody:
         report: AttemptReport | None = None,
     ) -> None:
         """Take over an attempt. ``outcome`` is that of its status, or None if already recorded."""
-        self._route, self._outcome, self._report = route, outcome, report
+        self._route, self._report = route, report
+        self._outcome: Outcome | None = outcome
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
         self._waited_ns = monotonic_ns() - started.began_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
@@ -44,30 +50,47 @@ class OpenBody:
         try:
             part = read(*arguments, **options)
         except BaseException as error:
-            self.fail(error)
+            self._interrupt(error, monotonic_ns() - began_ns)
             raise
         self._waited_ns += monotonic_ns() - began_ns
         return part
 
     def chunks(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         """Yield all chunks of the body, and then end the attempt."""
-        while (chunk := self.read(next, chunks, None)) is not None:
+        while (chunk := self.read(lambda: next(chunks, None))) is not None:
             yield chunk
         self.close()
 
-    async def next_chunk(self, chunks: AsyncIterator[bytes]) -> bytes:
-        """Return the next chunk of the body, or end the attempt and raise StopAsyncIteration."""
-        began_ns = monotonic_ns()
+    async def async_chunks(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
+        """Yield all chunks of an asynchronous body, and then end the attempt."""
         try:
-            chunk = await anext(chunks, None)
-        except BaseException as error:
-            self.fail(error)
-            raise
-        self._waited_ns += monotonic_ns() - began_ns
-        if chunk is None:
+            while True:
+                began_ns = monotonic_ns()
+                try:
+                    chunk = await anext(chunks, None)
+                except BaseException as error:
+                    self._interrupt(error, monotonic_ns() - began_ns)
+                    raise
+                self._waited_ns += monotonic_ns() - began_ns
+                if chunk is None:
+                    break
+                yield chunk
             self.close()
-            raise StopAsyncIteration
-        return chunk
+        finally:
+            if isinstance(chunks, AsyncGenerator):
+                await chunks.aclose()
+
+    def _interrupt(self, error: BaseException, silent_ns: int) -> None:
+        """End the attempt, because a read raised an exception after ``silent_ns``.
+
+        A cancellation counts against the instance only if the body had stalled for most of the
+        wait. Otherwise, the caller has merely stopped a stream that was still flowing.
+        """
+        if isinstance(error, Exception) or silent_ns > max(self._waited_ns, _STALLED_NS):
+            self.fail(error)
+        else:
+            self._waited_ns += silent_ns
+            self.close()
 
     def arrive(self) -> None:
         """End the attempt now, for a library that receives the body without the caller's help."""

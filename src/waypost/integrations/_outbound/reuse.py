@@ -16,11 +16,13 @@ from functools import lru_cache
 from time import monotonic
 from typing import Final
 
-WATCH_S: Final = 0.1
+WATCH_S: Final = 0.05
 """How long a connection must stay open after a stream to show that reuse is safe.
 
 llama.cpp closes it within about a millisecond, and the rest allows for a busy machine. One call
-waits this long for each well-behaved instance that streams events.
+waits this long for each well-behaved instance that streams events. The time must be well below the
+0.1 seconds after which the OpenAI SDK stops waiting for the end of a stream, or else no watch
+would finish.
 """
 _POLL_S: Final = 0.005
 """The interval at which a watched connection is checked. It is small compared to ``WATCH_S``."""
