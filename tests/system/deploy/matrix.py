@@ -33,6 +33,8 @@ ROW_TIMEOUT_S = 500
 CLEAN_EXITS = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
 """Some servers raise SIGTERM again after a graceful shutdown, and a wrapper reports that as 143."""
 _ANNOUNCEMENT = re.compile("(Waypost registered|Registered) orders/")
+_COMMAND_WARNING = re.compile("waypost: (?!Waiting up to)")
+"""Matches the messages of ``waypost register``, except for its progress during a shutdown."""
 _GATEWAY = "10.77.0.254"
 
 
@@ -107,10 +109,8 @@ def _check_logs(fleet: Fleet, starts: int) -> None:
     announcements = [line for line in lines if _ANNOUNCEMENT.search(line)]
     assert len(announcements) == starts, f"Expected one line per start: {announcements}"
     warnings = (fleet.folder / "warnings").read_text().splitlines()
-    # These are the warnings of 'waypost register', and tracebacks that pass through the package.
-    warnings += [
-        line for line in lines if line.startswith("waypost: ") or waypost.__path__[0] in line
-    ]
+    warnings += filter(_COMMAND_WARNING.match, lines)
+    warnings += [line for line in lines if waypost.__path__[0] in line]  # Frames of tracebacks.
     assert not warnings, warnings
 
 
