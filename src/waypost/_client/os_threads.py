@@ -134,7 +134,8 @@ def start_thread(target: Callable[[], object], name: str) -> Flag:
                 sys.modules["gevent"].get_hub().destroy()
 
     # Gevent cannot fully patch a process in which the threading module knows of a second thread.
-    if "gevent" in sys.modules:
+    # uWSGI imports gevent only after it has loaded the application.
+    if "gevent" in sys.modules or "uwsgi" in sys.modules:
         unpatched("_thread", "start_new_thread")(run, ())
     else:
         threading.Thread(target=run, name=name, daemon=True).start()

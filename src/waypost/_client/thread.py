@@ -25,7 +25,7 @@ from waypost._client.os_threads import (
     start_thread,
     unpatched,
 )
-from waypost.errors import Unavailable
+from waypost.errors import Invalid, Unavailable
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -71,6 +71,11 @@ class ClientLoop:
 
     def wait(self, what: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
+        try:
+            refuse_eventlet()  # Eventlet may have patched the process after the client was opened.
+        except Invalid:
+            what.close()
+            raise
         future = self.submit(what)
         try:
             if has_greenlets():

@@ -6,6 +6,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -51,10 +52,17 @@ async def test_client_works_whenever_gevent_patches(when: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "use", ["connect().blocking().status()", "wsgi.registered(print, 'orders')"]
+    ("before", "after"),
+    [
+        ("pass", "waypost.connect().blocking().status()"),
+        ("pass", "waypost.wsgi.registered(print, 'orders')"),
+        ("client = waypost.connect().blocking(); client.service('a')", "client.status()"),
+    ],
 )
-def test_eventlet_is_refused(use: str) -> None:
-    script = f"import eventlet; eventlet.monkey_patch(); import waypost; waypost.{use}"
+def test_eventlet_is_refused(before: str, after: str) -> None:
+    # Closing a client at exit would wait for a timeout after eventlet's patch.
+    patch = "import atexit, eventlet; atexit._clear(); eventlet.monkey_patch()"
+    script = f"import waypost; {before}; {patch}; {after}"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
 
     assert b"Invalid: Waypost does not support eventlet" in result.stderr
@@ -92,6 +100,17 @@ async def test_running_request_finishes_after_the_drain(command: str) -> None:
 async def test_uwsgi_workers_open_their_own_client() -> None:
     async with fleet(f"{UWSGI} --master --processes 2", 1) as there, caller("aiohttp") as call:
         assert await call("GET", f"http://127.0.0.1:{there.ports[0]}/") == (200, "1")
+
+
+async def test_uwsgi_is_not_drained_while_it_replaces_its_workers() -> None:
+    command = f"{UWSGI} --master --lazy-apps --touch-workers-reload wsgi.py"
+    async with fleet(command, 1) as there, there.client.watch("orders") as watch:
+        (first,) = await watch.take()
+        os.utime(there.folder / "wsgi.py", (0, time.time() + 60))
+        async for change in watch:
+            assert change.record.health == "passing"
+            if change.record.session != first.record.session:
+                break
 
 
 @pytest.mark.parametrize(

@@ -155,9 +155,15 @@ class ServerRegistration:
 
         def run() -> None:
             found = Listening("", 0) if find is None else self._search(find)
-            if found is not None:
-                workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
-                self._live(Registry(open_core(options, program)), found, workers)
+            if found is None:
+                return
+            try:
+                registry = Registry(open_core(options, program))
+            except Invalid as error:  # Eventlet has patched the process in the meantime.
+                self._refused(error)
+                return
+            workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
+            self._live(registry, found, workers)
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
         self._readiness = Readiness()

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from waypost._client.forks import after_uwsgi_fork
+from waypost._client.forks import after_uwsgi_fork, running_uwsgi
 from waypost._client.os_threads import OsLock, start_thread, unpatched
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
 from waypost.integrations._inbound.server_registration import ServerRegistration
@@ -27,6 +27,11 @@ _HTTP_ROUTERS: Final = ("http", "https")
 """The options with which a separate process accepts HTTP connections and forwards the requests."""
 _GRACEFUL_STOP: Final = "unix_signal:15 gracefully_kill_them_all"
 """The uWSGI hook that makes the master wait for its workers before it kills its HTTP router."""
+_GRACE_S: Final = 10.0
+"""How long the instance stays registered, as a suspect, while the server has no worker.
+
+uWSGI replaces workers only after they have exited, and may pause for seconds before it does.
+"""
 
 _registrations: list[ServerRegistration] = []
 """The registrations of this process. An application may be registered under several names."""
@@ -41,6 +46,7 @@ def register_uwsgi(uwsgi: Any, registration: ServerRegistration, port: int | Non
     """
     _check_configuration(uwsgi, port)
     search = _address_search(uwsgi, port)
+    registration.details.setdefault("grace", _GRACE_S)
 
     def start() -> None:
         if uwsgi.worker_id() == 0:  # Mules and spoolers serve no requests.
@@ -99,6 +105,16 @@ def _check_configuration(uwsgi: Any, port: int | None) -> None:
         ) from None
 
 
+def _hangup_means_reload(uwsgi: Any) -> bool:
+    """Return True if the master sends SIGHUP to its workers only to replace them.
+
+    The socket stays open during a reload. A graceful stop uses the same signal, but a master starts
+    one only through a hook, its FIFO or the Emperor.
+    """
+    may_stop = _values(uwsgi, "hook-master-start", "master-fifo") or os.getenv("UWSGI_EMPEROR_FD")
+    return bool(uwsgi.masterpid()) and not may_stop
+
+
 def _address_search(uwsgi: Any, port: int | None) -> Callable[[], Listening | None]:
     """Return a function that finds the address of the server, or of the proxy in front of it."""
     for option in _HTTP_ROUTERS:
@@ -151,14 +167,13 @@ class _StopSignals:
         return bool(self._graceful_handler)
 
     def _stop_on_signal(self, reader: int) -> None:
-        while os.read(reader, 1)[0] not in self._numbers:
+        while (number := os.read(reader, 1)[0]) not in self._numbers:
             pass
         if not self._graceful_handler:
             return
-        drains = [
-            start_thread(partial(each.stop, drain=True), "waypost drain") for each in _registrations
-        ]
-        for has_ended in drains:
+        drain = number != signal.SIGHUP or not _hangup_means_reload(running_uwsgi())
+        stops = [partial(registration.stop, drain=drain) for registration in _registrations]
+        for has_ended in [start_thread(stop, "waypost drain") for stop in stops]:
             has_ended.wait()
         # Only on SIGHUP does a worker finish its requests before it exits.
         with self._lock:
