@@ -5,7 +5,6 @@ could do both, but starts a thread for each call and needs 80% more CPU time. On
 runs the checks for all calls, and cancels a call through its handle in gRPC's core.
 """
 
-import os
 import threading
 from math import inf
 from time import monotonic
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 import grpc
 
+from waypost._client.forks import after_fork
 from waypost.integrations._outbound.sync_call import LostRace, Side, current_side
 
 _IDLE_S: Final = 10.0
@@ -76,8 +76,7 @@ def _check(side: Side, handle: Any) -> float:
 
 
 watchdog: Final = _Watchdog()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=watchdog.forget)
+after_fork(watchdog.forget)
 
 
 class _WatchedCore:
