@@ -66,12 +66,19 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     async def call_measured(_: Any, scope: Any, receive: Any, send: Any) -> None:
         await measured(scope, receive, send)
 
-    methods: dict[str, Any] = {"__call__": call_measured}
+    # 'python main.py' may import main.py a second time, and hook the same object again.
+    servers: dict[str, AsyncServer] = getattr(base, "_waypost_servers", {})
+    if name in servers:
+        servers[name].is_replaced = True
+    members: dict[str, Any] = {
+        "__call__": call_measured,
+        "_waypost_servers": {**servers, name: server},
+    }
     if "sanic" in sys.modules and isinstance(app, sys.modules["sanic"].Sanic):
         from waypost.integrations._inbound.sanic_server import hook_sanic
 
-        methods["handle_request"] = hook_sanic(app, server)
-    _override(app, methods)
+        members |= hook_sanic(app, server)
+    _override(app, members)
     return app
 
 
@@ -86,7 +93,7 @@ def _check_signature(app: Any) -> None:
         ) from None
 
 
-def _override(app: Any, methods: dict[str, Any]) -> None:
+def _override(app: Any, members: dict[str, Any]) -> None:
     """Override methods of one object, by moving the object to a new subclass of its class.
 
     Commands such as ``fastapi run`` reject a wrapper, and methods such as ``app.run()`` bypass it.
@@ -94,5 +101,5 @@ def _override(app: Any, methods: dict[str, Any]) -> None:
     first and could reject the readiness probe, and some lists never receive lifespan events.
     """
     base: Any = type(app)
-    namespace = {"__slots__": (), "__module__": base.__module__, **methods}
+    namespace = {"__slots__": (), "__module__": base.__module__, **members}
     object.__setattr__(app, "__class__", type(base)(base.__name__, (base,), namespace))

@@ -12,7 +12,7 @@ from tests.system.deploy.fleet import COMMANDS, fleet
 AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"
 SERVERS = {
     "fastapi": COMMANDS["fastapi run"],
-    "sanic": "sanic shop.with_sanic:app --port 8000",
+    "sanic": "python -m shop.with_sanic",
     "lifespan off": "uvicorn asgi:app --port 8000 --lifespan off",
     "trio": "hypercorn asgi:app --bind 127.0.0.1:8000 -k trio",
     "aiohttp": COMMANDS["aiohttp"],
@@ -40,8 +40,12 @@ async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
 
 @pytest.mark.parametrize(
     "command",
-    [COMMANDS["daphne"], "hypercorn main:app --bind 127.0.0.1:8000 --graceful-timeout 0"],
-    ids=["daphne", "hypercorn"],
+    [
+        COMMANDS["daphne"],
+        "hypercorn main:app --bind 127.0.0.1:8000 --graceful-timeout 0",
+        "gunicorn main:app -c /dev/null --bind 127.0.0.1:8000 -k asgi",
+    ],
+    ids=["daphne", "hypercorn", "gunicorn"],
 )
 async def test_running_request_finishes_before_the_server_stops(command: str) -> None:
     async with (
@@ -49,8 +53,21 @@ async def test_running_request_finishes_before_the_server_stops(command: str) ->
         caller("aiohttp", waypost.Balancer(there.client)) as call,
     ):
         (port,) = there.ports
-        post = asyncio.ensure_future(call("POST", "http://orders/?takes=2"))
+        post = asyncio.ensure_future(call("POST", "http://orders/?takes=3"))
         await until((there.folder / f"served-{port}").exists)
         await there.stop(port)
 
         assert (await post).status == 200
+
+
+async def test_application_that_is_hooked_repeatedly_has_one_instance_per_name() -> None:
+    async with (
+        fleet("hypercorn shop.two_names:app --bind 127.0.0.1:8000 -w 0", 1) as there,
+        there.client.watch("orders") as orders,
+        there.client.watch("billing") as billing,
+    ):
+        await until(lambda: there.client.service("billing").instances)
+        await there.stop(there.ports[0])
+
+        for watch in (orders, billing):
+            assert [(await anext(watch)).kind for _ in range(3)] == ["up", "changed", "down"]

@@ -32,13 +32,14 @@ class AsyncServer:
     Attributes:
         cancels_requests: Whether the server cancels running requests when it receives SIGTERM. If
             so, the signal is delayed until the requests have finished.
+        is_replaced: Whether a later hook for the same application and name takes precedence.
     """
 
     def __init__(self, name: str, options: HookOptions) -> None:
         self.meter = LoadMeter()
         self.registration = ServerRegistration(name, self.meter, options)
         self.stop_signal = StopSignal(self._drain)
-        self.cancels_requests = False
+        self.cancels_requests = self.is_replaced = False
         self._port = options.get("port")
 
     def start(
@@ -51,7 +52,11 @@ class AsyncServer:
             is_ready: Returns False while the application is still starting.
         """
         registration, search = self.registration, AddressSearch(self._port)
-        if registration.name in registered_by_master or _is_started_by_test_client():
+        if (
+            self.is_replaced
+            or registration.name in registered_by_master
+            or _is_started_by_test_client()
+        ):
             return
         loop = _running_loop()
 

@@ -1,6 +1,5 @@
 """Registers a Sanic application that runs on Sanic's own server, which does not use ASGI."""
 
-from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from sanic import HTTPResponse
@@ -21,8 +20,8 @@ Sanic reverses the order at shutdown, so the drain precedes the application's cl
 """
 
 
-def hook_sanic(app: Any, server: AsyncServer) -> Callable[[Any, Any], Awaitable[None]]:
-    """Add listeners to a Sanic application, and return a replacement for its ``handle_request``.
+def hook_sanic(app: Any, server: AsyncServer) -> dict[str, Any]:
+    """Add listeners to a Sanic application, and return the methods to override.
 
     Sanic's middleware and signals cannot measure load, because they miss cancelled requests and
     the end of a stream.
@@ -64,7 +63,8 @@ def hook_sanic(app: Any, server: AsyncServer) -> Callable[[Any, Any], Awaitable[
             del running[id(request)]
             measured.end()
 
-    return handle_request
+    # app.run() pickles the class of 'serve' for the workers, so that class must be importable.
+    return {"handle_request": handle_request, "serve": staticmethod(base.serve)}
 
 
 def _respond_to_probe(request: Any) -> HTTPResponse | None:

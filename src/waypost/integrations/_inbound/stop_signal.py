@@ -13,10 +13,13 @@ import os
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from waypost._client.os_threads import has_greenlets, start_thread
 
@@ -49,7 +52,7 @@ class StopSignal:
 
         def on_signal(number: int, frame: FrameType | None) -> None:
             if not self._has_begun and os.getpid() == owner:
-                self._begin(signal.SIGTERM)
+                self._begin(partial(signal_main_thread, signal.SIGTERM))
             elif callable(theirs):
                 theirs(number, frame)
             elif not self._is_polled or os.getpid() != owner:
@@ -59,13 +62,12 @@ class StopSignal:
                 signal.raise_signal(number)
 
         if "sighandler" in name or "noop" in name:
-            # The server registered its SIGTERM handler with the event loop, so the handler cannot
-            # be called directly. Send SIGINT after the drain instead. These servers treat SIGINT
-            # and SIGTERM alike.
+            # The server registered its SIGTERM handler with the event loop, which offers no way to
+            # get that handler.
             with suppress(RuntimeError):  # The loop may not be running yet.
-                asyncio.get_running_loop().add_signal_handler(
-                    signal.SIGTERM, self._begin, signal.SIGINT
-                )
+                loop = asyncio.get_running_loop()
+                _on_loop[loop] = partial(self._begin, _on_loop.get(loop) or _graceful_stop())
+                loop.add_signal_handler(signal.SIGTERM, _on_loop[loop])
                 self._installed = signal.getsignal(signal.SIGTERM)
         else:
             signal.signal(signal.SIGTERM, on_signal)
@@ -90,23 +92,35 @@ class StopSignal:
                 for each in _under_hypercorn:
                     each._is_polled = True
                     if event.is_set() and not each._has_begun:
-                        each._begin(0)
+                        each._begin(lambda: None)
                 await sleep(0.05)
 
         module.check_multiprocess_shutdown_event = until_drained
 
-    def _begin(self, then: int) -> None:
+    def _begin(self, then: Callable[[], None]) -> None:
         def drain(is_first: bool) -> None:
             if is_first:
                 self._drain()
             self._is_drained = True
-            signal_main_thread(then)
+            then()
 
         is_first, self._has_begun = not self._has_begun, True
         start_thread(lambda: drain(is_first), "waypost drain")
 
 
 _under_hypercorn: list[StopSignal] = []
+_on_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, Callable[[], None]] = WeakKeyDictionary()
+"""The latest SIGTERM handler of each loop. The handler for a further service name calls it."""
+
+
+def _graceful_stop() -> Callable[[], None]:
+    """Return a function that stops the running server without SIGTERM."""
+    # Gunicorn's workers cancel their requests on SIGINT. Other servers treat it like SIGTERM.
+    if workers := sys.modules.get("gunicorn.workers.base"):
+        for frame, _ in traceback.walk_stack(None):
+            if isinstance(worker := frame.f_locals.get("self"), workers.Worker):
+                return partial(worker.handle_exit, signal.SIGTERM, None)
+    return partial(signal_main_thread, signal.SIGINT)
 
 
 def c_handler(number: int) -> int:
@@ -150,5 +164,5 @@ def signal_main_thread(number: int) -> None:
         os.kill(os.getpid(), number)
     elif hasattr(signal, "pthread_kill"):
         signal.pthread_kill(threading.main_thread().ident or 0, number)
-    elif number:  # Skip signal 0, which is invalid on Windows.
+    else:
         signal.raise_signal(number)
