@@ -7,6 +7,7 @@ Example::
 
 import inspect
 import sys
+import types
 from contextlib import suppress
 from typing import Any, TypeVar, Unpack, cast
 
@@ -100,6 +101,7 @@ def _override(app: Any, members: dict[str, Any]) -> None:
     The frameworks' middleware lists are no alternative. Middleware that is added later would run
     first and could reject the readiness probe, and some lists never receive lifespan events.
     """
-    base: Any = type(app)
+    base = app.__class__
     namespace = {"__slots__": (), "__module__": base.__module__, **members}
-    object.__setattr__(app, "__class__", type(base)(base.__name__, (base,), namespace))
+    subclass = types.new_class(base.__name__, (base,), {}, lambda body: body.update(namespace))
+    object.__setattr__(app, "__class__", subclass)

@@ -48,7 +48,7 @@ def hook_sanic(app: Any, server: AsyncServer) -> dict[str, Any]:
         app.on_request(_respond_to_probe, priority=_FIRST)
     app.register_listener(started, "after_server_start", priority=_LAST)
     app.register_listener(stopping, "before_server_stop", priority=_LAST)
-    base: Any = type(app)
+    base = app.__class__
 
     async def handle_request(app: Any, request: Any) -> None:
         if app.asgi or request.path == PROBE_PATH:

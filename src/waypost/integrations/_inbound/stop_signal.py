@@ -118,7 +118,8 @@ def _graceful_stop() -> Callable[[], None]:
     # Gunicorn's workers cancel their requests on SIGINT. Other servers treat it like SIGTERM.
     if workers := sys.modules.get("gunicorn.workers.base"):
         for frame, _ in traceback.walk_stack(None):
-            if isinstance(worker := frame.f_locals.get("self"), workers.Worker):
+            worker: Any = frame.f_locals.get("self")
+            if isinstance(worker, workers.Worker):
                 return partial(worker.handle_exit, signal.SIGTERM, None)
     return partial(signal_main_thread, signal.SIGINT)
 

@@ -1,6 +1,7 @@
 """Registers a synchronous gRPC server and measures its load."""
 
 import functools
+import inspect
 import signal
 from contextlib import ExitStack, suppress
 from typing import Any, Unpack
@@ -39,7 +40,7 @@ def serve(
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: ``server`` is a ``grpc.aio`` server, or an option is unknown.
     """
-    if isinstance(server, grpc.aio.Server):
+    if inspect.iscoroutinefunction(server.start):
         raise TypeError("This server uses asyncio. Use 'await waypost.grpc.aio.serve(...)'.")
     meter = load._meter if load else None  # pyright: ignore[reportPrivateUsage]
     registration = ServerRegistration(name, meter, {**options, "port": port})
