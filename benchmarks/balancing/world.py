@@ -119,7 +119,7 @@ class World:
                 server.completed += 1
                 server.recent[were_open].append(self.now - began)
                 is_late = self.now - began >= TIMEOUT_S - 1e-6
-                outcome = "failed_after_sending" if is_late else "success"
+                outcome: Outcome = "failed_after_sending" if is_late else "success"
                 clients[client].end(number, self.now - began, outcome)
             self.now = arrival
             if self.weighed and arrival >= step * REPORT_S / _STEPS:

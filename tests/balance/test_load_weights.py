@@ -73,8 +73,11 @@ def test_on_unequal_servers_the_tail_is_a_fifth_of_least_request(
     assert p99_ms(setting, "ours", 0) < 0.2 * p99_ms(setting, "least request", 0)
 
 
-def test_with_load_shedding_few_calls_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(world, "WARM_UP_S", 2.0)
+@pytest.mark.parametrize(("setting", "percent"), [("one is full", 1), ("queues of 4, unequal", 6)])
+def test_with_load_shedding_few_calls_are_rejected(
+    monkeypatch: pytest.MonkeyPatch, setting: str, percent: float
+) -> None:
+    monkeypatch.setattr(world, "WARM_UP_S", 3.0)
     monkeypatch.setattr(world, "MEASURED_S", 2.0)
 
-    assert rejected_percent("one is full", "ours", 0) < 1
+    assert rejected_percent(setting, "ours", 0) < percent

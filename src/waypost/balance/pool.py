@@ -58,6 +58,14 @@ SAMPLE_SIZE = 16
 
 Sampling keeps the cost of these operations independent of the pool size.
 """
+_SPILL_WEIGHT = 0.3
+"""The minimum load weight after an instance with a higher weight has rejected a call.
+
+The weights keep calls away from slow instances, but a slow response is better than a rejection. The
+value was tuned with ``benchmarks/balancing``.
+"""
+_SPILL_NS = 5_000_000_000
+"""How long ``_SPILL_WEIGHT`` applies. One consumer among many sees only occasional rejections."""
 _SHARING_PAUSE_NS = 100_000
 """The minimum time between two updates of the shares for overload, per instance in the pool.
 
@@ -122,6 +130,7 @@ class Pool:
         """The time at which the first call ended."""
         self._served_ns = -NEVER
         """The time of the latest success or client error on any instance."""
+        self._spills_until_ns = -NEVER
         self._shared_ns = 0
         """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
@@ -170,10 +179,12 @@ class Pool:
         Args:
             weights: The weights by instance id. Instances that are not listed get a weight of 1.
         """
-        self._weights_end_ns = self._clock() + WEIGHTS_LAST_NS if weights else NEVER
+        now_ns = self._clock()
+        lightest = _SPILL_WEIGHT if now_ns < self._spills_until_ns else 0.0
+        self._weights_end_ns = now_ns + WEIGHTS_LAST_NS if weights else NEVER
         self._due_ns = min(self._due_ns, self._weights_end_ns)
         for endpoint in self._known.values():
-            endpoint.load_weight = weights.get(endpoint.id, 1.0)
+            endpoint.load_weight = max(weights.get(endpoint.id, 1.0), lightest)
         if self._preferred and isinstance(self._policy, LeastResponseTime):
             self._policy.replace(self._preferred)
 
@@ -289,6 +300,8 @@ class Pool:
         """Update an endpoint's statistics, and return the reason to eject it, or ""."""
         if outcome == "overloaded":
             overload.note_rejection(endpoint, now_ns)
+            if endpoint.load_weight > _SPILL_WEIGHT:
+                self._spills_until_ns = now_ns + _SPILL_NS
             return ""
         if outcome in ("success", "client_error"):
             self._served_ns = now_ns
