@@ -6,6 +6,7 @@ Example::
 """
 
 import inspect
+import os
 import sys
 import types
 from contextlib import suppress
@@ -13,7 +14,9 @@ from typing import Any, TypeVar, Unpack, cast
 
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.async_server import AsyncServer
+from waypost.integrations._inbound.mcp_server import OpenWork, OwnHosts
 from waypost.integrations._inbound.measured_apps import MeasuredAsgi
+from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 from waypost.integrations._options import HookOptions
 
 __all__ = ["HookOptions", "registered"]
@@ -56,7 +59,12 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         # Look the method up for each call, because tracing libraries may patch it later.
         await base.__call__(app, scope, receive, send)
 
-    measured = MeasuredAsgi(call_app if is_object else app, server.meter, server.start, server.stop)
+    inner: Any = call_app if is_object else app
+    if options.get("mcp") is not None or "mcp" in (options.get("meta") or {}):
+        host = options.get("host") or os.environ.get(HOST_VARIABLE)
+        inner = work = OpenWork(OwnHosts(inner, name, host))
+        server.has_open_work = work.exists
+    measured = MeasuredAsgi(inner, server.meter, server.start, server.stop)
     if "daphne.server" in sys.modules:
         # Django projects may import Daphne under any server, but only Daphne runs the reactor.
         sys.modules["twisted.internet.reactor"].callLater(0, started_by_daphne)

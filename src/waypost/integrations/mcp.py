@@ -6,13 +6,17 @@ Example::
 
 A transport exception would terminate the SDK's whole client, so failures are returned as 503
 responses instead. A ``tools/call`` request is retried only if the server's hints mark the tool as
-read-only or idempotent. With protocol versions before 2026-07-28, a client stays on the replica
-that holds its session.
+read-only or idempotent.
+
+A request that continues earlier work goes to the replica that began the work. If that replica is
+gone, another one gets the request, because the replicas may share their state. Only a session never
+moves.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from time import monotonic
 from typing import Any, Final, Unpack
 
@@ -20,15 +24,18 @@ import httpx2
 
 from waypost._client.core import SWEEP_S
 from waypost._client.extras import missing_integration
-from waypost._client.service import LiveService
+from waypost._client.service import LiveService, StartedCall
 from waypost._protocol.agents.mcp_messages import (
-    EVENT,
     READS,
     SESSION_GONE,
     SESSION_HEADER,
+    EventParser,
+    Handle,
     JsonRpc,
+    handle,
     list_hints,
     message_in,
+    offering_message_in,
 )
 from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint, Outcome
@@ -38,6 +45,7 @@ from waypost.integrations._outbound.httpx_transports import (
     TransportOptions,
     TransportState,
 )
+from waypost.integrations._outbound.mcp_affinity import Affinity
 from waypost.integrations._outbound.route import Route
 from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
 
@@ -48,6 +56,13 @@ HINTS_LAST_S: Final = 30.0
 
 The hints change only when the server is redeployed, so they rarely need to be fetched again.
 """
+_HOSTS: Final = ("name", "address", "localhost")
+"""The forms of the ``Host`` header, in the order in which they are tried.
+
+The MCP SDKs accept only localhost by default, to protect against DNS rebinding in browsers.
+"""
+_BAD_HOST: Final = re.compile(rb"invalid host|host header", re.IGNORECASE)
+"""Matches the 403 responses of the SDKs that do not use status 421 for a rejected ``Host``."""
 
 
 @asynccontextmanager
@@ -88,14 +103,9 @@ class _McpServer:
 
     def __init__(self, service: LiveService) -> None:
         self.service = service
-        self.sessions: dict[str, Endpoint] = {}
-        self.wants_address = False
-        """Whether to send the instance's address in the ``Host`` header instead of the service
-        name.
-
-        This is necessary for servers built with the MCP SDK, which reject unknown host names by
-        default.
-        """
+        self.affinity = Affinity(service)
+        self.host = _HOSTS[0]
+        """The form of the ``Host`` header that the server accepted last."""
         self.methods: dict[str, str] = {}
         """A map from each tool name to the HTTP method with the same retry semantics.
 
@@ -103,13 +113,6 @@ class _McpServer:
         """
         self.hints_end_s = 0.0
         self.listing = asyncio.Lock()
-
-    def drop_lost_sessions(self) -> None:
-        """Forget the sessions of removed replicas, and hold the service only for the others."""
-        find = self.service.pool.find
-        self.sessions = {id_: at for id_, at in self.sessions.items() if find(at.id) is at}
-        if not self.sessions:
-            self.service.holders.discard(self)
 
 
 class AsyncTransport(Httpx2Transport):
@@ -142,7 +145,7 @@ class AsyncTransport(Httpx2Transport):
         if monotonic() >= self._sweeps_s:
             self._sweeps_s = monotonic() + SWEEP_S
             for server in self._servers.values():
-                server.drop_lost_sessions()
+                server.affinity.release_if_unused()
             self._servers = {
                 key: known for key, known in self._servers.items() if not known.service.is_released
             }
@@ -154,18 +157,24 @@ class AsyncTransport(Httpx2Transport):
     async def _call(self, route: Route, request: Any) -> Any:
         known = self._server(route, (request.url.host, request.url.path))
         message, session = message_in(await request.aread()), request.headers.get(SESSION_HEADER)
+        needed = message.needs()
         if session is not None:
-            replica = known.sessions.get(session)
-            if replica is None or route.service.pool.find(replica.id) is not replica:
-                known.sessions.pop(session, None)
+            needed = handle("session", session)
+            if known.affinity.find(needed) is None:
                 return _error(404, message, SESSION_GONE)
+        elif (event_id := request.headers.get("last-event-id")) is not None:
+            needed = handle("event", event_id)
         try:
             like = "GET" if session is None and READS.fullmatch(message.method) else "POST"
             if message.method == "tools/call" and session is None:
                 await self._learn_hints(route, request, message, known)
                 like = known.methods.get(message.params.name, "POST")
-            return await _McpCall(self._state, route, request, known, like).run()
+            return await _McpCall(self._state, route, request, known, like, message, needed).run()
         except httpx2.TransportError as error:
+            if session and isinstance(error, httpx2.ConnectError):
+                replica = known.affinity.find(handle("session", session))
+                if replica is None or route.service.pool.find(replica.id) is None:
+                    return _error(404, message, SESSION_GONE)
             return _error(
                 503,
                 message,
@@ -173,8 +182,8 @@ class AsyncTransport(Httpx2Transport):
             )
         finally:
             if session and request.method == "DELETE":
-                known.sessions.pop(session, None)
-                known.drop_lost_sessions()
+                known.affinity.forget(handle("session", session))
+                known.affinity.release_if_unused()
 
     async def _learn_hints(
         self, route: Route, call: httpx2.Request, message: JsonRpc, known: _McpServer
@@ -189,8 +198,9 @@ class AsyncTransport(Httpx2Transport):
             request = httpx2.Request(
                 "POST", call.url, headers=headers, content=body, extensions=call.extensions
             )
+            listing = message_in(body)
             response: httpx2.Response = await _McpCall(
-                self._state, route, request, known, "GET"
+                self._state, route, request, known, "GET", listing, listing.needs()
             ).run()
             return await response.aread()
 
@@ -209,6 +219,27 @@ def _error(status: int, message: JsonRpc, text: str) -> httpx2.Response:
     return httpx2.Response(status, json=message.failure(text))
 
 
+def _content(response: httpx2.Response) -> bytes:
+    """Return the decoded body of a response that was read ahead, without consuming the response."""
+    with suppress(httpx2.DecodingError):
+        if type(response.stream) is httpx2.ByteStream:
+            if "content-encoding" not in response.headers:
+                return b"".join(response.stream)
+            return httpx2.Response(200, headers=response.headers, stream=response.stream).read()
+    return b""
+
+
+def _rejects_host(response: httpx2.Response) -> bool:
+    """Return True if the server refused the ``Host`` header, and so did not process the request."""
+    status = response.status_code
+    return status == 421 or (status == 403 and bool(_BAD_HOST.search(_content(response))))
+
+
+def _is_method_error(response: httpx2.Response) -> bool:
+    """Return True if status 500 only carries the JSON-RPC error of a working replica."""
+    return response.status_code == 500 and message_in(_content(response)).error is not None
+
+
 class _McpCall(AsyncHttpxCall):
     def __init__(
         self,
@@ -217,10 +248,17 @@ class _McpCall(AsyncHttpxCall):
         request: Any,
         known: _McpServer,
         like: str,
+        message: JsonRpc,
+        needed: Handle | None,
     ) -> None:
         super().__init__(transport, route, request, like)
-        self._known = known
-        self._replica = known.sessions.get(request.headers.get(SESSION_HEADER))
+        self._known, self._message, self._host = known, message, known.host
+        self._has_session = SESSION_HEADER in request.headers
+        self._needed = needed if needed is not None and needed in known.affinity else None
+        self._replica = self._needed and known.affinity.find(self._needed)
+        self._stays = False
+        if self._replica is not None:
+            self.may_hedge = False  # Another replica's "not found" would win the race.
 
     def first(self) -> Endpoint:
         return self._replica or super().first()
@@ -228,13 +266,38 @@ class _McpCall(AsyncHttpxCall):
     def another(
         self, outcome: Outcome, otherwise: Endpoint | None = None, *, is_timeout: bool = False
     ) -> Endpoint | None:
-        return None if self._replica else super().another(outcome, otherwise, is_timeout=is_timeout)
+        if self._has_session:
+            return None
+        # A replica that is merely busy, or that closed an idle connection, still has the state.
+        is_reachable = outcome != "failed_before_sending" and not is_timeout
+        self._stays = (
+            is_reachable and self._replica is not None and self.tried[-1] == self._replica.id
+        )
+        if self._stays and otherwise is None:
+            return None
+        return super().another(outcome, otherwise, is_timeout=is_timeout)
+
+    def _untried(self) -> Endpoint | None:
+        return None if self._stays else super()._untried()
+
+    def outcome_of(self, response: Any) -> Outcome:
+        return "client_error" if _is_method_error(response) else super().outcome_of(response)
+
+    def after_response(self, started: StartedCall, response: Any) -> Endpoint | None:
+        if _is_method_error(response):
+            self.end(started, "client_error")
+            return None
+        return super().after_response(started, response)
+
+    def _host_header(self, host: str, endpoint: Endpoint) -> str:
+        instance = endpoint.instance
+        return join_host_port(instance.host if host == "address" else host, instance.port)
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         pool, sent = super().addressed(endpoint, limit_s)
-        if self._known.wants_address:
+        if self._host != "name":
             sent.headers = sent.headers.copy()
-            sent.headers["host"] = join_host_port(endpoint.instance.host, endpoint.instance.port)
+            sent.headers["host"] = self._host_header(self._host, endpoint)
         return pool, sent
 
     def reads_ahead(self, response: Any) -> bool:
@@ -246,48 +309,98 @@ class _McpCall(AsyncHttpxCall):
         return not response.headers.get("content-type", "").startswith("text/event-stream")
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
-        had_address = self._known.wants_address
-        response = await super().send(endpoint, limit_s)
-        # Status 421 means that the server rejected the Host header without processing the request
-        # (RFC 9110, section 15.5.20). Switch the header between the service name and the instance's
-        # address, and resend the request.
-        if response.status_code == 421:
-            self._known.wants_address = not had_address
+        affinity, message = self._known.affinity, self._message
+        if message.method and message.id is not None and not self._has_session:
+            affinity.note(handle("request", message.id), endpoint)  # A cancellation may follow.
+        response = await self._send_with_accepted_host(endpoint, limit_s)
+        if session := response.headers.get(SESSION_HEADER):
+            affinity.note(handle("session", session), endpoint)
+        if self._has_session:
+            return response
+
+        def note(event_id: str, data: bytes) -> None:
+            if event_id:
+                affinity.note(handle("event", event_id), endpoint)
+            for offered in offering_message_in(data).offers():
+                affinity.note(offered, endpoint)
+
+        has_moved, first = self._needed is not None and endpoint is not self._replica, b""
+        if self.reads_ahead(response):
+            note("", first := _content(response))
+        elif "content-encoding" not in response.headers:
+            response.stream = events = _Events(response.stream, note)
+            if self.is_idempotent or has_moved:
+                first = await events.wait_for_first()
+        if (
+            has_moved
+            and response.status_code in (200, 400, 404)
+            and (error := message_in(first).error)
+        ):
             await response.aclose()
+            return _error(
+                200,
+                message,
+                f"The replica of {self.route.service.name} that began this work is no longer "
+                f"available, and another replica responded with {error.message!r}. Start again, or "
+                "let the replicas share their state.",
+            )
+        return response
+
+    async def _send_with_accepted_host(self, endpoint: Endpoint, limit_s: float) -> Any:
+        host = self._known.host
+        untried = [other for other in _HOSTS if other != host]
+        while True:
+            self._host = host  # ``addressed`` reads this before a hedge can change it.
             response = await super().send(endpoint, limit_s)
-        if self.is_idempotent and not self.reads_ahead(response):
-            response.stream = events = _Events(response.stream)
-            if "content-encoding" not in response.headers:
-                await events.wait_for_first()
-        if self._replica is None and SESSION_HEADER in response.headers:
-            self._known.sessions[response.headers[SESSION_HEADER]] = endpoint
-            self._known.service.holders.add(self._known)
+            if not _rejects_host(response):
+                break
+            if not untried:
+                return response
+            await response.aclose()
+            host = untried.pop(0)
+        self._known.host = host
+        if host != "name" and response.has_redirect_location:
+            # The server builds redirects from the Host header, but the client knows only the name.
+            response.headers["location"] = response.headers["location"].replace(
+                f"//{self._host_header(host, endpoint)}/",
+                f"//{self.request.url.netloc.decode()}/",
+                1,
+            )
         return response
 
 
 class _Events(httpx2.AsyncByteStream):
-    """An event stream that is buffered until its first message arrives.
+    """An event stream that reports each event before the caller receives it."""
 
-    If the stream fails before the first message, no data has reached the caller yet, so the request
-    can be retried.
-    """
-
-    def __init__(self, stream: httpx2.AsyncByteStream) -> None:
+    def __init__(self, stream: httpx2.AsyncByteStream, note: Callable[[str, bytes], None]) -> None:
         self._stream, self._chunks, self._begun = stream, aiter(stream), bytearray()
+        self._parser, self._note = EventParser(), note
 
-    async def wait_for_first(self) -> None:
+    def _messages_in(self, chunk: bytes) -> list[bytes]:
+        events = self._parser.feed(chunk)
+        for event in events:
+            self._note(*event)
+        return [data for _, data in events if data]
+
+    async def wait_for_first(self) -> bytes:
+        """Buffer the stream until its first message arrives, and return that message.
+
+        If the stream fails earlier, no data has reached the caller, so the request can be retried.
+        """
         try:
             async for chunk in self._chunks:
                 self._begun += chunk
-                if b"\n" in chunk and EVENT.search(self._begun):
-                    return
+                if messages := self._messages_in(chunk):
+                    return messages[0]
         except BaseException:
             await self.aclose()
             raise
+        return b""
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         yield bytes(self._begun)
         async for chunk in self._chunks:
+            self._messages_in(chunk)
             yield chunk
 
     async def aclose(self) -> None:

@@ -4,9 +4,9 @@ Source: https://modelcontextprotocol.io/specification/2026-07-28
 """
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -17,8 +17,13 @@ READS: Final = re.compile(
     r"|completion/complete|initialize|ping|notifications/initialized"
 )
 """Matches the methods that are safe to retry on another replica."""
-EVENT: Final = re.compile(rb"^data: ?(\{.*)\n", re.MULTILINE)
-"""Matches a JSON-RPC message in a server-sent event stream."""
+HandleKind = Literal["session", "event", "state", "task", "cursor", "request", "reply"]
+Handle = tuple[HandleKind, int]
+"""The kind and hash of a value by which a request refers to the state of one replica.
+
+Only the hash is stored, because a ``requestState`` can be large.
+"""
+_HAS_HANDLE: Final = re.compile(rb'"(?:requestState|taskId|nextCursor|method)"')
 _VERSION: Final = "2026-07-28"
 _PAGES_MAX: Final = 20
 """The maximum number of pages to fetch from a server's tool list.
@@ -46,9 +51,17 @@ _CLIENT: Final[dict[str, object]] = {
 DISCOVER: Final = call("server/discover", {"_meta": _CLIENT})
 
 
-class _Parameters(msgspec.Struct):
+def handle(kind: HandleKind, value: object) -> Handle:
+    return kind, hash(str(value))
+
+
+class _Parameters(msgspec.Struct, rename="camel"):
     name: str = ""
     meta: dict[str, Any] = msgspec.field(name="_meta", default_factory=dict[str, Any])
+    request_state: Any = None
+    task_id: Any = None
+    cursor: Any = None
+    request_id: Any = None
 
 
 class _Tool(msgspec.Struct):
@@ -56,9 +69,22 @@ class _Tool(msgspec.Struct):
     annotations: dict[str, Any] | None = None
 
 
-class _ToolPage(msgspec.Struct, rename="camel"):
+class _Task(msgspec.Struct, rename="camel"):
+    task_id: Any = None
+    status: Any = None
+
+
+class _Result(_Task):
     tools: list[_Tool] = []
     next_cursor: str | None = None
+    request_state: Any = None
+    task: _Task | None = None
+    """Version 2025-11-25 nests a new task. Later versions put its fields into the result."""
+
+
+class _Error(msgspec.Struct):
+    code: int
+    message: str
 
 
 class JsonRpc(msgspec.Struct):
@@ -67,7 +93,42 @@ class JsonRpc(msgspec.Struct):
     id: int | str | None = None
     method: str = ""
     params: _Parameters = msgspec.field(default_factory=_Parameters)
-    result: _ToolPage | None = None
+    result: _Result | None = None
+    error: _Error | None = None
+
+    def needs(self) -> Handle | None:
+        """Return the handle that this client message refers to, or None if it stands alone."""
+        params = self.params
+        if params.request_state is not None:
+            return handle("state", params.request_state)
+        if params.task_id is not None:
+            return handle("task", params.task_id)
+        if params.cursor is not None:
+            return handle("cursor", params.cursor)
+        if params.request_id is not None:
+            return handle("request", params.request_id)
+        return None if self.method or self.id is None else handle("reply", self.id)
+
+    def offers(self) -> Iterator[Handle]:
+        """Yield the handles in this server message that later client messages can refer to."""
+        if self.method and self.id is not None:
+            yield handle("reply", self.id)
+        if (result := self.result) is not None:
+            if result.request_state is not None:
+                yield handle("state", result.request_state)
+            if (task_id := (result.task or result).task_id) is not None:
+                yield handle("task", task_id)
+            if result.next_cursor is not None:
+                yield handle("cursor", result.next_cursor)
+
+    @property
+    def ends_task(self) -> bool:
+        """Whether this server message reports that a task has finished."""
+        return self.result is not None and self.result.status in (
+            "completed",
+            "failed",
+            "cancelled",
+        )
 
     def failure(self, text: str) -> dict[str, object]:
         """Build a JSON-RPC error response to this message."""
@@ -79,6 +140,37 @@ def message_in(body: bytes) -> JsonRpc:
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         return msgspec.json.decode(body, type=JsonRpc)
     return JsonRpc()
+
+
+def offering_message_in(body: bytes) -> JsonRpc:
+    """Parse a server message only if it may offer a handle. Otherwise, return an empty message."""
+    return message_in(body) if _HAS_HANDLE.search(body) else JsonRpc()
+
+
+class EventParser:
+    """Splits a server-sent event stream into events, and buffers only the incomplete event."""
+
+    def __init__(self) -> None:
+        self._line = bytearray()
+        self._data: list[bytes] = []
+        self._id = ""
+
+    def feed(self, chunk: bytes) -> list[tuple[str, bytes]]:
+        """Return the id and data of each event that this chunk completes. Either can be empty."""
+        events: list[tuple[str, bytes]] = []
+        *ends, rest = chunk.split(b"\n")
+        for end in ends:
+            line = (bytes(self._line) + end).removesuffix(b"\r")
+            self._line.clear()
+            if line.startswith(b"data:"):
+                self._data.append(line[5:])
+            elif line.startswith(b"id:"):
+                self._id = line[3:].strip().decode(errors="replace")
+            elif not line:
+                events.append((self._id, b"\n".join(self._data).strip()))
+                self._id, self._data = "", []
+        self._line += rest
+        return events
 
 
 async def list_hints(
@@ -104,7 +196,8 @@ async def list_hints(
     methods: dict[str, str] = {}
     for _ in range(_PAGES_MAX):
         content = await post(sent, call("tools/list", params).encode())
-        page = message_in([content, *EVENT.findall(content)][-1]).result
+        events = [data for _, data in EventParser().feed(content) if data]
+        page = message_in(events[-1] if events else content).result
         if page is None:
             return None
         methods |= {tool.name: _method_like(tool) for tool in page.tools}

@@ -33,6 +33,8 @@ class AsyncServer:
         cancels_requests: Whether the server cancels running requests when it receives SIGTERM. If
             so, the signal is delayed until the requests have finished.
         is_replaced: Whether a later hook for the same application and name takes precedence.
+        has_open_work: Returns True while clients need this process for further requests. If it is
+            set, the signal is delayed until it returns False.
     """
 
     def __init__(self, name: str, options: HookOptions) -> None:
@@ -40,6 +42,7 @@ class AsyncServer:
         self.registration = ServerRegistration(name, self.meter, options)
         self.stop_signal = StopSignal(self._drain)
         self.cancels_requests = self.is_replaced = False
+        self.has_open_work: Callable[[], bool] | None = None
         self._port = options.get("port")
 
     def start(
@@ -79,7 +82,9 @@ class AsyncServer:
 
     def _drain(self) -> None:
         self.registration.stop(drain=True)
-        if self.cancels_requests or is_hypercorn():
+        if self.has_open_work is not None:
+            self.registration.finish_requests(self.has_open_work)
+        elif self.cancels_requests or is_hypercorn():
             self.registration.finish_requests()
 
 

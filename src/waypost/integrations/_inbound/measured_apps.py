@@ -22,9 +22,11 @@ Step = Callable[[], Awaitable[None]]
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
 
-class _MeasuredApp:
-    def __init__(self, app: Any, meter: LoadMeter) -> None:
-        self._app, self._meter = app, meter
+class AppWrapper:
+    """The base class of middleware that the user's code can use in place of the application."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
 
     def __getattr__(self, name: str) -> Any:
         """Forward attributes to the application, so that ``@app.get`` and ``app.state`` work."""
@@ -37,6 +39,12 @@ class _MeasuredApp:
             super().__setattr__(name, value)
         else:
             setattr(self._app, name, value)
+
+
+class _MeasuredApp(AppWrapper):
+    def __init__(self, app: Any, meter: LoadMeter) -> None:
+        super().__init__(app)
+        self._meter = meter
 
 
 class MeasuredWsgi(_MeasuredApp):

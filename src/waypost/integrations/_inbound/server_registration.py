@@ -185,12 +185,16 @@ class ServerRegistration:
                 self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
         required.discard(self._readiness)
 
-    def finish_requests(self) -> None:
-        """Block until this process has no running request, or until ``FINISH_S`` has passed."""
+    def finish_requests(self, is_busy: Callable[[], bool] | None = None) -> None:
+        """Block until this process is idle, or until ``FINISH_S`` has passed.
+
+        By default, the process is idle if it has no running request.
+        """
         ends_s, idle_looks = monotonic() + FINISH_S, 0
         # Look several times, because the server may still be sending the last response.
         while self._meter is not None and idle_looks < 3 and monotonic() < ends_s:
-            idle_looks = 0 if self._meter.has_requests else idle_looks + 1
+            is_idle = not (is_busy() if is_busy else self._meter.has_requests)
+            idle_looks = idle_looks + 1 if is_idle else 0
             sleep(LOOK_S)
 
     def report_only(self) -> None:

@@ -2,9 +2,12 @@
 
 import asyncio
 import os
+from typing import Annotated
 
 from mcp.server import MCPServer
+from mcp.server.mcpserver import Elicit, Resolve
 from mcp.types import ToolAnnotations
+from pydantic import BaseModel
 from shop import status_for
 
 import waypost
@@ -22,6 +25,19 @@ async def look() -> str:
 async def buy(what: str) -> str:
     status_for(what.encode())
     return await look()
+
+
+class Confirmation(BaseModel):
+    yes: bool
+
+
+def confirm() -> Elicit[Confirmation]:
+    return Elicit("Are you sure?", Confirmation)
+
+
+@server.tool()
+def cancel(confirmation: Annotated[Confirmation, Resolve(confirm)]) -> str:
+    return os.environ["PORT"] if confirmation.yes else ""
 
 
 described = {"name": "com.example/orders", "description": "Orders", "version": "1.0.0"}
