@@ -121,8 +121,12 @@ class OsFuture(Future[_T]):
         is_done.wait(timeout_s)
 
 
-def start_thread(target: Callable[[], object], name: str) -> Flag:
-    """Run a function on a new daemon thread, and return a flag that is set when it has ended."""
+def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = False) -> Flag:
+    """Run a function on a new daemon thread, and return a flag that is set when it has ended.
+
+    Pass ``keeps_hub=True`` if sockets that the function creates can outlive it, as those of a new
+    client thread do. A gevent socket cannot be closed after its creator's hub is destroyed.
+    """
     has_ended = Flag()
 
     def run() -> None:
@@ -130,7 +134,8 @@ def start_thread(target: Callable[[], object], name: str) -> Flag:
             target()
         finally:
             has_ended.set()
-            if has_greenlets():  # Patched sockets create a hub, which holds file descriptors.
+            # Patched sockets create a hub, which holds file descriptors.
+            if has_greenlets() and not keeps_hub:
                 sys.modules["gevent"].get_hub().destroy()
 
     # Gevent cannot fully patch a process in which the threading module knows of a second thread.

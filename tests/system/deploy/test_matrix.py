@@ -14,7 +14,7 @@ SAMPLE = [
     "starlette-uvicorn-2-workers",
     "fastapi-fastapi-run-single-process",
     "flask-granian-threads",
-    "flask-gunicorn-sync",
+    "flask-gunicorn-gevent-with-wsgi-hook",
     "grpc-grpc.aio-asyncio",
 ]
 

@@ -170,7 +170,8 @@ class ServerRegistration:
         required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
         self._is_searching, self._why_unable = find is not None, ""
-        self._has_ended, self._pid = start_thread(run, f"waypost {self.name}"), os.getpid()
+        self._has_ended = start_thread(run, f"waypost {self.name}", keeps_hub=True)
+        self._pid = os.getpid()
 
     def stop(self, *, drain: bool) -> None:
         """Block until the instance is drained, deregistered or taken over by another worker.
