@@ -9,6 +9,7 @@ late to drain. They receive the signal in one of three ways:
 """
 
 import asyncio
+import ctypes  # A signal handler uses it, and could interrupt a lazy import.
 import os
 import signal
 import sys
@@ -129,16 +130,12 @@ def c_handler(number: int) -> int:
 
     The ``signal`` module does not know the handlers that C code, such as uWSGI's, has installed.
     """
-    import ctypes
-
     get = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)
     return int(get(("PyOS_getsig", ctypes.pythonapi))(number))
 
 
 def set_c_handler(number: int, address: int) -> None:
     """Install a handler that ``c_handler`` has returned. Any thread may call this function."""
-    import ctypes
-
     install = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)
     install(("PyOS_setsig", ctypes.pythonapi))(number, address)
 
