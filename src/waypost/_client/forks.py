@@ -9,7 +9,10 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from typing import Any
+from typing import Any, Final
+
+_OVERFLOW_BYTES: Final = 2 << 20
+"""More bytes than a pipe holds, which is 1 MiB on systems with large pages."""
 
 
 def running_uwsgi() -> Any:
@@ -38,6 +41,55 @@ def after_uwsgi_fork(callback: Callable[[], object]) -> None:
     uwsgi.post_fork_hook = hook
 
 
+def pause_during_uwsgi_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
+    """Keep a thread away from the GIL while the uWSGI master forks.
+
+    By default, the master forks without taking the GIL. If another thread holds the GIL at that
+    moment, the new worker hangs forever. uWSGI has no hook that runs before a fork, so this
+    function uses that of the C library.
+
+    Args:
+        run_on_thread: Schedules a function on the thread, or returns False if there is no thread.
+    """
+    uwsgi = running_uwsgi()
+    if not uwsgi or uwsgi.worker_id():
+        return
+    import ctypes
+
+    reader, writer = os.pipe()
+    master, unread, holds_gil = os.getpid(), 0, False
+
+    def note_python_fork() -> None:
+        nonlocal holds_gil
+        holds_gil = True
+
+    def pause() -> None:
+        nonlocal unread
+        if holds_gil or os.getpid() != master:
+            return
+        # The first byte of a blocking write proves that the thread has released the GIL.
+        if run_on_thread(lambda: _write_all(writer, bytes(_OVERFLOW_BYTES))):
+            unread = _OVERFLOW_BYTES - len(os.read(reader, 1))
+
+    def resume() -> None:
+        nonlocal unread, holds_gil
+        holds_gil = False
+        while unread and os.getpid() == master:
+            unread -= len(os.read(reader, unread))
+
+    os.register_at_fork(before=note_python_fork)
+    _c_callbacks.extend(map(ctypes.CFUNCTYPE(None), (pause, resume)))
+    libc = ctypes.CDLL(None)
+    # Glibc exports the function only under its internal name, which takes one more argument.
+    register = getattr(libc, "__register_atfork", None) or libc.pthread_atfork
+    register(*_c_callbacks[-2:], None, None)
+
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    while data:
+        data = data[os.write(descriptor, data) :]
+
+
 def after_fork(callback: Callable[[], object]) -> None:
     """Call a function once in each forked child, before the child runs application code."""
     _callbacks.append(callback)
@@ -52,6 +104,8 @@ def _run_callbacks() -> None:
 
 
 _callbacks: list[Callable[[], object]] = []
+_c_callbacks: list[object] = []
+"""References that keep callbacks alive while the C library may call them."""
 _pid = os.getpid()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_run_callbacks)

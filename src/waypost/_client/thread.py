@@ -16,7 +16,7 @@ from functools import wraps
 from time import monotonic
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
-from waypost._client.forks import after_fork
+from waypost._client.forks import after_fork, pause_during_uwsgi_forks
 from waypost._client.os_threads import (
     OsFuture,
     OsLock,
@@ -251,6 +251,14 @@ class _Threads:
                 future.wait(max(0.0, ends_s - monotonic()))
         thread.has_ended.wait(SHUTDOWN_TIMEOUT_S)
 
+    def run_soon(self, what: Callable[[], object]) -> bool:
+        """Call a function on the thread without waiting. Return False if no thread is running."""
+        with suppress(Unavailable):
+            if (thread := self._thread) is not None:
+                thread.soon(what)
+                return True
+        return False
+
     def leave_behind(self) -> None:
         """Reset the state after a fork, because the client thread does not exist in the child."""
         self._lock = OsLock()
@@ -263,6 +271,7 @@ class _Threads:
 _threads = _Threads()
 atexit.register(_threads.close_all)
 after_fork(_threads.leave_behind)
+pause_during_uwsgi_forks(_threads.run_soon)
 
 
 def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:

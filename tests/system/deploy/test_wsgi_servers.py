@@ -20,6 +20,16 @@ from waypost.integrations._inbound.gunicorn_workers import GunicornWorkers
 from waypost.integrations._inbound.load_meter import LoadMeter
 
 UWSGI = "uwsgi --module shop.caller:app --http-socket 127.0.0.1:8000"
+BUSY_CLIENT_THREAD = """
+import waypost
+from waypost._client import blocking, thread
+loop = thread.client_loop_of(blocking.current_core(waypost.connect().blocking())).loop
+def work():
+    sum(range(100_000))
+    loop.call_soon(work)
+app = waypost.wsgi.registered(print, "orders")
+loop.call_soon_threadsafe(work)
+"""
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
 import gevent, gevent.pywsgi, shop.caller
@@ -100,6 +110,14 @@ async def test_running_request_finishes_after_the_drain(command: str) -> None:
 async def test_uwsgi_workers_open_their_own_client() -> None:
     async with fleet(f"{UWSGI} --master --processes 2", 1) as there, caller("aiohttp") as call:
         assert await call("GET", f"http://127.0.0.1:{there.ports[0]}/") == (200, "1")
+
+
+async def test_uwsgi_forks_safely_while_the_client_thread_holds_the_gil() -> None:
+    async with empty_fleet(
+        "uwsgi --module busy:app --http-socket 127.0.0.1:8000 --master", 1
+    ) as there:
+        (there.folder / "busy.py").write_text(BUSY_CLIENT_THREAD)
+        await there.start(*there.ports)
 
 
 async def test_uwsgi_is_not_drained_while_it_replaces_its_workers() -> None:

@@ -42,7 +42,7 @@ class GunicornWorkers:
         """Report to the master that this worker has loaded the application."""
         self._send(os.getpid())
         # With a low max_requests, a working worker may not live for SETTLE_S.
-        atexit.register(lambda: meter.completed and self._send(_HAS_SERVED))
+        atexit.register(lambda: self._send(_HAS_SERVED) if meter.completed else None)
 
     def has_started(self) -> bool:
         """Return True once the first worker has loaded the application."""

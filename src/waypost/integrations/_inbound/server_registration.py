@@ -126,7 +126,7 @@ class ServerRegistration:
         self._instance_id = ""
         self._readiness = Readiness()
         self._is_announced = False
-        self.on_look: Callable[[], None] = lambda: None
+        self.on_look: Callable[[], object] = lambda: None
         """A callback that runs periodically while the server is serving."""
         self.why_unable: Callable[[], str] = lambda: ""
         """Returns the reason why the server cannot serve requests, or "" if it can."""
