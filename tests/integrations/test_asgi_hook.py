@@ -1,6 +1,8 @@
 """The ASGI hook leaves applications usable. tests/system/deploy runs them on real servers."""
 
 import asyncio
+import select
+import socket
 import subprocess
 import sys
 import threading
@@ -43,6 +45,34 @@ async def test_application_object_is_modified_in_place(framework: Callable[..., 
         assert "x-waypost-ready" in (await client.get("http://test/.waypost-ready")).headers
         assert (await client.get("http://test/missing")).status_code == 404
     assert not is_registering()
+
+
+@pytest.mark.parametrize("url", ["http://test", "http://127.0.0.1", "http://test:{port}"])
+async def test_test_client_is_not_mistaken_for_another_server_of_the_process(url: str) -> None:
+    app = waypost.asgi.registered(Starlette(), "orders")
+
+    with socket.create_server(("127.0.0.1", 0)) as tcp, socket.socket(socket.AF_UNIX) as unix:
+        unix.bind("")
+        unix.listen()
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+            await client.get(url.format(port=tcp.getsockname()[1]))
+
+        assert not is_registering()
+        assert not select.select([tcp], [], [], 0)[0], "The other server was probed."
+
+
+def test_child_of_a_gunicorn_worker_sends_no_first_request() -> None:
+    code = """
+import os, threading, gunicorn.arbiter
+from waypost.integrations._inbound import first_request
+first_request.request_soon()
+first_request.note_call()
+if not os.fork():
+    os._exit(threading.active_count() - 1)
+assert os.wait()[1] == 0
+"""
+
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_other_applications_of_the_class_are_unchanged() -> None:

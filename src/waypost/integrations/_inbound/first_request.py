@@ -19,7 +19,8 @@ _SERVER_MODULES: Final = ("uvicorn.lifespan.off", "granian.server", "gunicorn.wo
 
 _may_probe = threading.Lock()
 """The first hook acquires this lock and keeps it, so that a process has at most one thread."""
-_was_called = Flag()
+_stopping = Flag()
+_was_called = False
 
 
 def request_soon() -> None:
@@ -28,24 +29,31 @@ def request_soon() -> None:
         return
     if "gunicorn.arbiter" in sys.modules:
         # With --preload, the master imports the application, but only the workers serve it.
-        os.register_at_fork(after_in_parent=note_call, after_in_child=_start)
+        os.register_at_fork(after_in_parent=_stop, after_in_child=_start)
     _start()
 
 
 def note_call() -> None:
     """Record that a server has called the application, so that no request is needed."""
-    _was_called.set()
+    global _was_called  # noqa: PLW0603
+    _was_called = True
+    _stop()
 
 
 def _start() -> None:
-    global _was_called  # noqa: PLW0603  A forked worker must not share the state of its master.
-    _was_called = Flag()
-    start_thread(_probe, "waypost first request")
+    global _stopping  # noqa: PLW0603  A forked worker must not share the state of its master.
+    if not _was_called:  # The children of a worker, such as a process pool, serve no requests.
+        _stopping = Flag()
+        start_thread(_probe, "waypost first request")
+
+
+def _stop() -> None:
+    _stopping.set()
 
 
 def _probe() -> None:
     # Keep probing after a response, because another worker may have sent that response.
     search, slows_s = AddressSearch(None), monotonic() + SEARCH_S
-    while not _was_called.wait(LOOK_S if monotonic() < slows_s else 1.0):
+    while not _stopping.wait(LOOK_S if monotonic() < slows_s else 1.0):
         if any(name in sys.modules for name in _SERVER_MODULES):
             search()

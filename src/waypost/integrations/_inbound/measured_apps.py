@@ -9,10 +9,11 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
+from waypost._client.host_names import is_ip_address
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_PATH, AddressSearch
+from waypost.integrations._inbound.own_address import PROBE_PATH, is_listening
 from waypost.integrations._inbound.readiness import readiness_response
 
 log = logging.getLogger("waypost.integrations")
@@ -106,8 +107,10 @@ class _MeasuredBody:
 
 def _is_from_server(scope: Any) -> bool:
     """Return True if a request arrived on a socket of this process, and not from a test client."""
-    _, port = scope.get("server") or ("", None)
-    return AddressSearch(int(port or 0))() is not None
+    host, port = scope.get("server") or ("", None)
+    if is_ip_address(host):
+        return bool(port) and is_listening(int(port))
+    return "/" in host and is_listening(0)  # The host of a Unix socket is its path.
 
 
 class MeasuredAsgi(_MeasuredApp):

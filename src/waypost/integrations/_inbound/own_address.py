@@ -78,9 +78,14 @@ class AddressSearch:
         return None
 
 
-def is_listening() -> bool:
-    """Return False if this process is known to have no listening socket."""
-    return not _DESCRIPTORS.is_dir() or bool(_listening_sockets())
+def is_listening(port: int | None = None) -> bool:
+    """Return False if this process is known to have no listening socket, or none on ``port``.
+
+    Port 0 stands for a Unix socket.
+    """
+    if not _DESCRIPTORS.is_dir():
+        return True
+    return any(port in (None, Listening.at(name).port) for name in _listening_sockets().values())
 
 
 def has_unaccepted_connections() -> bool:
