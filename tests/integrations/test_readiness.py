@@ -16,8 +16,11 @@ from tests.server.cluster.nodes import scenario
 from tests.system.security.secured import administer, allow, connection_string_for
 from waypost._protocol.identities import Grants
 from waypost._server.app import _public_host
+from waypost.integrations._inbound import server_registration
+from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.readiness import readiness_response
 from waypost.integrations._inbound.server_registration import ServerRegistration
+from waypost.integrations._inbound.workers import SoleWorker
 
 
 @asynccontextmanager
@@ -127,3 +130,29 @@ def test_public_host_is_the_advertised_host(
     listens_on: str, advertised: str, expected: str
 ) -> None:
     assert _public_host(listens_on, advertised) == expected
+
+
+async def test_worker_that_has_closed_its_socket_does_not_register(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class WaitingWorker(SoleWorker):
+        has_asked = is_alone = False
+
+        def become_registrar(self) -> bool:
+            self.has_asked = True
+            return self.is_alone
+
+    worker = WaitingWorker()
+    monkeypatch.setattr(server_registration, "join_workers", lambda *_: worker)
+    async with scenario(tmp_path) as world:
+        await world.start("a", must_be_secured=False)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            port = listener.getsockname()[1]
+            hook = AsyncServer("orders", {"registry": world.up["a"].native_address, "port": port})
+            hook.start(holds_signal=False)
+            await until(lambda: worker.has_asked)
+        worker.is_alone = True
+        await until(lambda: worker.instance or not hook.registration.is_running)
+        await hook.stop()
+
+    assert worker.instance is None

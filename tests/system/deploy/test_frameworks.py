@@ -71,3 +71,16 @@ async def test_application_that_is_hooked_repeatedly_has_one_instance_per_name()
 
         for watch in (orders, billing):
             assert [(await anext(watch)).kind for _ in range(3)] == ["up", "changed", "down"]
+
+
+async def test_instance_is_critical_only_while_all_event_loops_are_blocked() -> None:
+    async with fleet("uvicorn shop.blocking:app --port 8000 --workers 2", 1) as there:
+        await until(lambda: len(list(there.folder.glob("serves-*"))) == 2)
+        flags = [each.with_name(f"blocks{each.name[6:]}") for each in there.folder.glob("serves-*")]
+
+        for recovering in flags:
+            for flag in flags:
+                flag.touch()
+            await until(lambda: [each.health for each in there.records] == ["critical"])
+            recovering.unlink()
+            await until(lambda: there.serving)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.own_address import AddressSearch
+from waypost.integrations._inbound.own_address import AddressSearch, is_listening
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
     registered_by_master,
@@ -40,6 +40,7 @@ class AsyncServer:
     def __init__(self, name: str, options: HookOptions) -> None:
         self.meter = LoadMeter()
         self.registration = ServerRegistration(name, self.meter, options)
+        self.registration.has_closed = lambda found: not is_listening(found.port)
         self.stop_signal = StopSignal(self._drain)
         self.cancels_requests = self.is_replaced = False
         self.has_open_work: Callable[[], bool] | None = None

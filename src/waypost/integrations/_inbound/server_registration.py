@@ -26,6 +26,7 @@ from waypost._client.arguments import (
 )
 from waypost._client.connect import connect_options
 from waypost._client.core import ZONE_VARIABLE, open_core
+from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.options import ConnectOptions
 from waypost._client.os_threads import Flag, refuse_eventlet, start_thread
 from waypost._client.registration import Registration, refusal_of, request_of
@@ -129,9 +130,11 @@ class ServerRegistration:
         self.on_look: Callable[[], object] = lambda: None
         """A callback that runs periodically while the server is serving."""
         self.why_unable: Callable[[], str] = lambda: ""
-        """Returns the reason why the server cannot serve requests, or "" if it can."""
-        self._why_unable = ""
-        self._is_searching = False
+        """Returns the reason why this process cannot serve requests, or "" if it can."""
+        self.has_closed: Callable[[Listening], bool] = lambda _: False
+        """Returns True if this process has closed the socket, and is therefore shutting down."""
+        self._why_critical = ""
+        self._is_searching = self._is_blocked = False
 
     @property
     def is_running(self) -> bool:
@@ -147,7 +150,8 @@ class ServerRegistration:
         """Start the background thread that registers the server.
 
         The thread polls ``find`` until it returns the server's address. If ``find`` is None, the
-        thread registers the server immediately.
+        thread registers the server immediately. ``program`` is the server's event loop. The process
+        cannot serve while that loop is blocked, and the registration ends when it is closed.
         """
         options = self._options()
         if options is None or self.is_running:
@@ -158,18 +162,19 @@ class ServerRegistration:
             if found is None:
                 return
             try:
-                registry = Registry(open_core(options, program))
+                registry = Registry(open_core(options))
             except Invalid as error:  # Eventlet has patched the process in the meantime.
                 self._refused(error)
                 return
             workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
-            self._live(registry, found, workers)
+            self._live(registry, found, workers, program)
 
         required.discard(self._readiness)  # It may belong to the process that forked this one.
         self._readiness = Readiness()
         required.add(self._readiness)
         self._stopping, self._registration = Flag(), None
-        self._is_searching, self._why_unable = find is not None, ""
+        self._is_searching, self._why_critical = find is not None, ""
+        self._drains = self._is_blocked = False
         self._has_ended = start_thread(run, f"waypost {self.name}", keeps_hub=True)
         self._pid = os.getpid()
 
@@ -239,27 +244,54 @@ class ServerRegistration:
                     )
         return None
 
-    def _live(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
+    def _live(
+        self,
+        registry: Registry,
+        found: Listening,
+        workers: SoleWorker,
+        program: asyncio.AbstractEventLoop | None,
+    ) -> None:
         if self._meter is not None:
             client_loop_of(registry).submit(registry.report_load(self._measure))
+        watching = program and client_loop_of(registry).submit(self._watch(program))
         may_go_on = False
         try:
             while not self._stopping.is_set:
                 self.on_look()
                 self._keep_registered(registry, found, workers)
-                self._report_health(registry)
+                self._report_health(registry, workers)
                 self._stopping.wait(LOOK_S)
             may_go_on = self._leave(registry, found, workers)
         except WaypostError as error:
             self._refused(error)
         finally:
+            if watching:
+                watching.cancel()
             with suppress(WaypostError):  # The client may already be closed at exit.
                 core = core_of(registry)
                 client_loop_of(core).wait(core.disconnect() if may_go_on else core.close())
             workers.close()
 
+    async def _watch(self, program: asyncio.AbstractEventLoop) -> None:
+        """Watch the server's event loop until this coroutine is canceled."""
+
+        def on_change(is_blocked: bool) -> None:
+            self._is_blocked = is_blocked
+            if is_blocked:
+                log.error("The event loop of %s has been blocked for a minute.", self.name)
+
+        watchdog = LoopWatchdog(program, on_change=on_change, on_closed=self._stopping.set)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            watchdog.stop()
+
     def _keep_registered(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
         if self._registration is None and workers.become_registrar():
+            if not self._stopping.is_set and self.has_closed(found):
+                # SIGTERM arrived before the hook could intercept it.
+                self._stopping.set()
+                return
             request = request_of(registry.register(self.name, **self._completed(found)))
             if (before := workers.read()) is not None:
                 request.go_on_from(before.id, before.incarnation)
@@ -298,11 +330,15 @@ class ServerRegistration:
         elif sys.stderr is not None:
             sys.stderr.write(f"{line}\n")
 
-    def _report_health(self, registry: Registry) -> None:
-        if (why := self.why_unable()) != self._why_unable:
+    def _report_health(self, registry: Registry, workers: SoleWorker) -> None:
+        why = "the provider's event loop is blocked" if self._is_blocked else self.why_unable()
+        workers.set_able(not why)
+        if why and (self._registration is None or workers.others_are_able()):
+            why = ""
+        if why != self._why_critical:
             if why:
                 log.error("Marking %s as critical, because %s.", self.name, why)
-            self._why_unable = why
+            self._why_critical = why
             client_loop_of(registry).soon(lambda: core_of(registry).session.set_unable(why))
 
     def _completed(self, found: Listening) -> dict[str, Any]:

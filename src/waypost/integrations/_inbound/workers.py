@@ -3,6 +3,9 @@
 Every serving worker holds a shared lock. One worker, the *registrar*, also holds an exclusive lock,
 keeps the instance registered, and records it in the file. If the registrar dies, the kernel
 releases its locks, and another worker takes over the same instance.
+
+A worker holds a second shared lock while it is able to respond, so that the registrar reports the
+instance as critical only if no worker is.
 """
 
 import errno
@@ -23,8 +26,8 @@ from waypost._client.forks import running_uwsgi
 
 log = logging.getLogger("waypost.integrations")
 
-_SERVING, _REGISTRAR = 0, 1
-"""The file offsets of the two bytes that are used for byte-range locks."""
+_SERVING, _REGISTRAR, _ABLE = 0, 1, 2
+"""The file offsets of the bytes that are used for byte-range locks."""
 _NOTE_BYTES: Final = 256
 """The fixed size of the instance record in the lock file.
 
@@ -58,6 +61,13 @@ class SoleWorker:
         """Mark this worker as no longer serving. Return True if another worker is still serving."""
         return False
 
+    def set_able(self, is_able: bool) -> None:
+        """Record whether this worker can respond to requests. Initially, it can."""
+
+    def others_are_able(self) -> bool:
+        """Return True if another worker can respond. Call this only while this worker cannot."""
+        return False
+
     def resign(self) -> None:
         return
 
@@ -69,8 +79,6 @@ class SupervisedWorker(SoleWorker):
     """One of several worker processes that a server starts and replaces."""
 
     def __init__(self, path: Path) -> None:
-        import fcntl  # Import fcntl lazily, because it does not exist on Windows.
-
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         status = os.fstat(self._file)
@@ -79,7 +87,8 @@ class SupervisedWorker(SoleWorker):
             raise PermissionError(
                 errno.EACCES, "The file belongs to another user or has hard links", str(path)
             )
-        fcntl.lockf(self._file, fcntl.LOCK_SH, 1, _SERVING)
+        self._share(_SERVING)
+        self._share(_ABLE)
 
     def read(self) -> SharedInstance | None:
         with suppress(msgspec.DecodeError):
@@ -93,9 +102,13 @@ class SupervisedWorker(SoleWorker):
         return self._lock(_REGISTRAR)
 
     def others_serve(self) -> bool:
-        is_alone = self._lock(_SERVING)
-        self._unlock(_SERVING)
-        return not is_alone
+        return self._others_hold(_SERVING)
+
+    def set_able(self, is_able: bool) -> None:
+        (self._share if is_able else self._unlock)(_ABLE)
+
+    def others_are_able(self) -> bool:
+        return self._others_hold(_ABLE)
 
     def resign(self) -> None:
         self._unlock(_REGISTRAR)
@@ -106,6 +119,17 @@ class SupervisedWorker(SoleWorker):
             if is_last and os.fstat(self._file).st_nlink == 1:
                 self._path.unlink()
         os.close(self._file)
+
+    def _others_hold(self, byte: int) -> bool:
+        """Release this worker's lock on a byte, and return True if another worker has one."""
+        is_alone = self._lock(byte)
+        self._unlock(byte)
+        return not is_alone
+
+    def _share(self, byte: int) -> None:
+        import fcntl  # Import fcntl lazily, because it does not exist on Windows.
+
+        fcntl.lockf(self._file, fcntl.LOCK_SH, 1, byte)
 
     def _unlock(self, byte: int) -> None:
         import fcntl
