@@ -112,8 +112,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         url = request.url
-        host = url.raw_host or ""
-        route = await router.find_async(host, url.port, url.scheme)
+        host, port = url.raw_host or "", url.explicit_port
+        route = router.routes.get(host) if port is None else None
+        route = route or await router.find_async(host, port, url.scheme)
         if route is None:
             return await handler(request)
         if (failed := _failed.get()) is not None:
@@ -148,8 +149,6 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             or router.may_repeat(request.method, url.path, request.headers)
         )
         super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
-        if self.may_hedge:
-            self.total_s = (_timeout_of(handler) or request.session.timeout).total or inf
 
     async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
@@ -161,10 +160,11 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         url = self._url
         scheme = "https" if declares_tls(instance) else url.scheme
         request.url = _at(scheme, instance.host, instance.port, url.raw_path_qs)
-        if request.is_ssl():
+        if self.needs_tls or scheme == "https":
             request.server_hostname = request.server_hostname or url.raw_host
+        attempt = Attempt(instance, self.connect_s, self.note_total)
         try:
-            response = await Attempt(instance, self.connect_s).send(request, self._handler)
+            response = await attempt.send(request, self._handler)
         finally:
             request.url = self._url
         if self.needs_tls and "Location" in response.headers:
@@ -236,23 +236,6 @@ def _keep_tls(response: Any, host: str) -> None:
         headers["Location"] = with_scheme(headers["Location"], host, "https")
         # The headers are read-only, and aiohttp caches the property that returns them.
         response._headers = response._cache["headers"] = type(response.headers)(headers)
-
-
-def _timeout_of(handler: Any) -> aiohttp.ClientTimeout | None:
-    """Return the timeout of the request that ``handler`` sends, or None if it cannot be found.
-
-    aiohttp does not pass the timeout to middlewares, but its last handler is a closure over it.
-    """
-    while code := getattr(handler, "__code__", None):
-        names = code.co_freevars
-        if "real_timeout" in names:
-            cell = handler.__closure__[names.index("real_timeout")]
-            timeout: aiohttp.ClientTimeout = cell.cell_contents
-            return timeout
-        if "next_h" not in names:
-            break
-        handler = handler.__closure__[names.index("next_h")].cell_contents
-    return None
 
 
 @lru_cache(1_024)

@@ -1,11 +1,12 @@
 """The connections from aiohttp to instances.
 
-A middleware can neither change a request's timeouts nor see its connection. This module therefore
-wraps ``connect`` of the session's connector. The wrapper does not affect requests to other hosts.
+A middleware can see neither a request's timeouts nor its connection. This module therefore wraps
+``connect`` of the session's connector. The wrapper does not affect requests to other hosts.
 """
 
+from collections.abc import Callable
+from math import inf
 from typing import Any, Final
-from weakref import WeakKeyDictionary
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientTimeout
@@ -16,72 +17,85 @@ from waypost.integrations._outbound.reuse import reuse_of
 from waypost.model import Instance
 
 _attempts: Final[dict[ClientRequest, "Attempt"]] = {}
-_chunked_types: Final[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
-"""The content type of each connection's previous response, if that response was chunked."""
+_CHUNKED_TYPE: Final = "waypost_chunked_type"
+"""The attribute of a protocol that holds the content type of its previous response, if chunked."""
 
 
 class Attempt:
-    """One request to one instance, with a time limit for the connection."""
+    """One request to one instance, with a time limit for the connection.
 
-    _protocol: Any = None
-    _follows_chunks = False
+    ``note_total`` receives the request's total timeout, in seconds.
+    """
 
-    def __init__(self, instance: Instance, connect_s: float) -> None:
-        self._reuse, self._connect_s = reuse_of(instance.host, instance.port), connect_s
+    protocol: Any = None
+    follows_chunks = False
+
+    def __init__(
+        self, instance: Instance, connect_s: float, note_total: Callable[[float], None]
+    ) -> None:
+        self._instance, self.connect_s, self.note_total = instance, connect_s, note_total
 
     async def send(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         connector: Any = request.session.connector
-        if connector is not None and not isinstance(connector.connect, _Connect):
-            connector.connect = _Connect(connector.connect)
+        if connector is not None and not hasattr(connector, "waypost_connect"):
+            connector.connect = connector.waypost_connect = _Connector(connector.connect).connect
         _attempts[request] = self
         try:
             response = await handler(request)
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
-            if self._follows_chunks:
-                self._reuse.note_closed()
+            if self.follows_chunks:
+                reuse_of(self._instance.host, self._instance.port).note_closed()
             raise
         finally:
             _attempts.pop(request, None)
-        if "Transfer-Encoding" in response.headers and self._protocol is not None:
-            _chunked_types[self._protocol] = response.headers.get("Content-Type", "")
+        if "Transfer-Encoding" in response.headers and self.protocol is not None:
+            setattr(self.protocol, _CHUNKED_TYPE, response.headers.get("Content-Type", ""))
         return response
 
-    async def connect(
-        self, connect: Any, request: ClientRequest, traces: Any, timeout: ClientTimeout
-    ) -> Connection:
-        # ``sock_connect`` excludes the name lookup and the wait for a free slot in the pool.
-        timeout = ClientTimeout(
-            total=timeout.total,
-            connect=timeout.connect,
-            sock_read=timeout.sock_read,
-            sock_connect=shorter(timeout.sock_connect or None, self._connect_s),
-            ceil_threshold=timeout.ceil_threshold,
-        )
-        while True:
-            connection: Connection = await connect(request, traces=traces, timeout=timeout)
-            self._protocol = connection.protocol
-            content_type = _chunked_types.pop(self._protocol, None)
-            if content_type is None:
-                return connection
-            try:
-                self._follows_chunks = await self._reuse.allows_async(content_type, self._is_closed)
-            finally:
-                if not self._follows_chunks:
-                    connection.close()
-            if self._follows_chunks:
-                return connection
-
-    def _is_closed(self) -> bool:
-        return not self._protocol.is_connected()
+    async def may_reuse(self, connection: Connection, content_type: str) -> bool:
+        """Check a connection that has carried a chunked response, and close it if it is unsafe."""
+        reuse, protocol = reuse_of(self._instance.host, self._instance.port), self.protocol
+        setattr(protocol, _CHUNKED_TYPE, None)
+        try:
+            self.follows_chunks = await reuse.allows_async(
+                content_type, lambda: not protocol.is_connected()
+            )
+        finally:
+            if not self.follows_chunks:
+                connection.close()
+        return self.follows_chunks
 
 
-class _Connect:
-    """The replacement for a connector's ``connect`` method."""
+class _Connector:
+    """Provides the replacement for a connector's ``connect`` method."""
 
     def __init__(self, connect: Any) -> None:
         self._connect = connect
+        self._cached: tuple[object, float, object] = None, inf, None
+        """The latest timeout and connect limit, and the timeout that combines them."""
 
-    def __call__(self, req: ClientRequest, traces: Any, timeout: ClientTimeout) -> Any:
+    async def connect(self, req: ClientRequest, traces: Any, timeout: ClientTimeout) -> Any:
         if (attempt := _attempts.get(req)) is None:
-            return self._connect(req, traces=traces, timeout=timeout)
-        return attempt.connect(self._connect, req, traces, timeout)
+            return await self._connect(req, traces=traces, timeout=timeout)
+        attempt.note_total(timeout.total or inf)
+        original, connect_s, limited = self._cached
+        if original is not timeout or connect_s != attempt.connect_s:
+            limited = _limited(timeout, attempt.connect_s)
+            self._cached = timeout, attempt.connect_s, limited
+        while True:
+            connection = await self._connect(req, traces=traces, timeout=limited)
+            attempt.protocol = connection.protocol
+            content_type = getattr(attempt.protocol, _CHUNKED_TYPE, None)
+            if content_type is None or await attempt.may_reuse(connection, content_type):
+                return connection
+
+
+def _limited(timeout: ClientTimeout, connect_s: float) -> ClientTimeout:
+    # ``sock_connect`` excludes the name lookup and the wait for a free slot in the pool.
+    return ClientTimeout(
+        total=timeout.total,
+        connect=timeout.connect,
+        sock_read=timeout.sock_read,
+        sock_connect=shorter(timeout.sock_connect or None, connect_s),
+        ceil_threshold=timeout.ceil_threshold,
+    )

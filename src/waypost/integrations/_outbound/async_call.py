@@ -8,7 +8,8 @@ from typing import Any, TypeVar, cast
 
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
-from waypost.integrations._outbound.hedged_call import LOOK_S, HedgedCall
+from waypost.integrations._outbound.hedged_call import LOOK_S, READ_SHARE, HedgedCall
+from waypost.integrations._outbound.route import HEDGE_S_MIN
 
 _R = TypeVar("_R")
 
@@ -51,6 +52,12 @@ class AsyncCall(HedgedCall[_R]):
                 timer.due.pop(check, None)
             if self._report is not None:
                 self.finish()
+
+    def note_total(self, total_s: float) -> None:
+        """Apply a time limit that the library reveals only after the call has started."""
+        self.total_s = total_s
+        if total_s < HEDGE_S_MIN / READ_SHARE and self.may_hedge and self._hedge is None:
+            self._timer.add(self._check, self.first_look_s())
 
     async def _run_attempts(self, endpoint: Endpoint, limit_s: float, is_hedge: bool = False) -> _R:
         while True:

@@ -160,7 +160,7 @@ class BalancedCall(ABC, Generic[_R]):
     @property
     def connect_s(self) -> float:
         """The time limit for the current attempt's connection. The last instance has no limit."""
-        return CONNECT_S if self.has_others else inf
+        return CONNECT_S if len(self.route.service.pool.endpoints) > len(self.tried) else inf
 
     def limit_s(self) -> float:
         """Return the time limit of the next attempt, or infinity to use the library's timeouts."""

@@ -26,7 +26,7 @@ LOOK_S: Final = 0.25
 
 The interval is short compared with the time that the registry needs to notice a hung instance.
 """
-_READ_SHARE: Final = 0.5
+READ_SHARE: Final = 0.5
 """The share of its total time limit after which a read is hedged at the latest."""
 _WRITE_SHARE: Final = 0.8
 """The share of its total time limit after which a write is hedged as a last resort.
@@ -70,7 +70,7 @@ class HedgedCall(BalancedCall[_R]):
 
     def _last_resort_s(self) -> float:
         total_s = min(self.ends_s - self._began_s, self.total_s)
-        return self._began_s + total_s * (_READ_SHARE if self.is_read else _WRITE_SHARE)
+        return self._began_s + total_s * (READ_SHARE if self.is_read else _WRITE_SHARE)
 
     def _is_given_up(self) -> bool:
         """Return True if there is evidence that the original side's instance does not work."""

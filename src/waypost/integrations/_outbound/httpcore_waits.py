@@ -15,6 +15,8 @@ class Sliced:
 
     def __init__(self, inner: Any, httpcore: Any, may_use_http2: bool) -> None:
         self._inner, self._httpcore, self._may_use_http2 = inner, httpcore, may_use_http2
+        # The pool calls this method several times per request, and ``__getattr__`` is slow.
+        self.get_extra_info: Any = getattr(inner, "get_extra_info", None)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)

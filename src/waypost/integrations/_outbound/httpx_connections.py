@@ -33,12 +33,15 @@ class InstanceTransport:
         self._lost_errors = module.RemoteProtocolError, module.ReadError, module.WriteError
         self.reuse = reuse_of(instance.host, instance.port)
         self.chunks_ended_s = -_FOLLOWS_S
-        pool = transport._pool  # httpx does not pass httpcore's ``network_backend`` option on.
-        core = import_module(module.__name__.replace("httpx", "httpcore"))
-        if not isinstance(transport, module.AsyncBaseTransport):
-            pool._network_backend = Sliced(pool._network_backend, core, pool._http2)
-        elif not is_ip_address(instance.host):
-            pool._network_backend = _ResolvingBackend(core, pool._network_backend)
+        # httpx does not pass httpcore's ``network_backend`` option on. If a later version renames
+        # these attributes, calls still work, but blocking calls are not hedged.
+        with suppress(AttributeError, ImportError):
+            pool = transport._pool
+            core = import_module(module.__name__.replace("httpx", "httpcore"))
+            if not isinstance(transport, module.AsyncBaseTransport):
+                pool._network_backend = Sliced(pool._network_backend, core, pool._http2)
+            elif not is_ip_address(instance.host):
+                pool._network_backend = _ResolvingBackend(core, pool._network_backend)
 
     def handle_request(self, request: Any) -> Any:
         if self.reuse.is_distrusted and "upgrade" not in request.headers:
@@ -48,7 +51,7 @@ class InstanceTransport:
             request.headers["connection"] = "close"
         began_s = monotonic()
         try:
-            return self._watched(self._transport.handle_request(request))
+            return self._transport.handle_request(request)
         except self._lost_errors:
             self._note_lost(began_s)
             raise
@@ -56,7 +59,7 @@ class InstanceTransport:
     async def handle_async_request(self, request: Any) -> Any:
         began_s = monotonic()
         try:
-            return self._watched(await self._transport.handle_async_request(request))
+            return await self._transport.handle_async_request(request)
         except self._lost_errors:
             self._note_lost(began_s)
             raise
@@ -67,10 +70,10 @@ class InstanceTransport:
     async def aclose(self) -> None:
         await self._transport.aclose()
 
-    def _watched(self, response: Any) -> Any:
+    def watch(self, response: Any) -> None:
+        """Check the connection of a chunked response when its body ends."""
         if "transfer-encoding" in response.headers:  # HTTP/2 does not have this header.
             response.stream = _ChunkedBody(self, response)
-        return response
 
     def _note_lost(self, began_s: float) -> None:
         if began_s - self.chunks_ended_s < _FOLLOWS_S:

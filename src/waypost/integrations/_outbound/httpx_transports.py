@@ -9,16 +9,14 @@ import ssl
 import sys
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import cache, cached_property
+from math import inf
 from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 import msgspec
 
 from waypost.balance import Endpoint, Outcome
 from waypost.integrations._outbound.async_call import AsyncCall
-from waypost.integrations._outbound.balanced_call import (
-    BalancedCall,
-    shorter,
-)
+from waypost.integrations._outbound.balanced_call import BalancedCall, shorter
 from waypost.integrations._outbound.balancer import (
     IDEMPOTENT_METHODS,
     SAFE_METHODS,
@@ -39,8 +37,9 @@ READ_AHEAD_BYTES: Final = 1 << 20
 
 Larger bodies are streamed to limit memory use.
 """
-_OF_TLS: Final = ("verify", "cert", "trust_env")
-_OF_CLIENTS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
+_TIMEOUT_PHASES: Final = ("connect", "read", "write", "pool")
+_TLS_OPTIONS: Final = ("verify", "cert", "trust_env")
+_CLIENT_OPTIONS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
 
 
 class TransportOptions(TypedDict, total=False):
@@ -157,7 +156,7 @@ class _AnyTransport:
         self._router = router_of(balancer)
         self._twins: dict[type[_AnyTransport], Any] = {}
         module = self._library.module
-        tls = {name: value for name, value in options.items() if name in _OF_TLS}
+        tls = {name: value for name, value in options.items() if name in _TLS_OPTIONS}
         # Share one SSL context among all instances, because creating a context takes about 80 ms.
         self._options: dict[str, Any] = {
             **options,
@@ -172,7 +171,7 @@ class _AnyTransport:
 
     @cached_property
     def _plain_client(self) -> Any:
-        options = {name: self._options[name] for name in _OF_CLIENTS if name in self._options}
+        options = {name: self._options[name] for name in _CLIENT_OPTIONS if name in self._options}
         return getattr(self._library.module, f"{self._prefix}Client")(**options)
 
     def _for_other_host(self, url: Any) -> Any:
@@ -221,6 +220,8 @@ def classify_httpx_error(library: Any, error: Exception) -> Outcome:
 
 class _HttpxCall(BalancedCall[Any]):
     status_field = "status_code"
+    lookup_s: float | None = None
+    """The time limit for the name lookup of the latest attempt."""
 
     def __init__(
         self, transport: TransportState, route: Route, request: Any, like: str = ""
@@ -258,10 +259,11 @@ class _HttpxCall(BalancedCall[Any]):
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         """Return the instance's connection pool and a copy of the request for that instance."""
         request, name = self.request, self.request.url.host.removesuffix(".")
-        given = request.extensions.get("timeout", {})
-        timeout = {what: shorter(given.get(what), limit_s) for what in ("read", "write", "pool")}
-        lookup_limit_s.set(shorter(given.get("connect"), limit_s))
-        timeout["connect"] = shorter(given.get("connect"), min(limit_s, self.connect_s))
+        timeout = dict(request.extensions.get("timeout", ()))
+        if limit_s < inf:
+            timeout = {phase: shorter(timeout.get(phase), limit_s) for phase in _TIMEOUT_PHASES}
+        self.lookup_s = timeout.get("connect")
+        timeout["connect"] = shorter(self.lookup_s, self.connect_s)
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
         sent.url = self.transport.library.url_class(request.url, endpoint.record.instance)
@@ -274,9 +276,10 @@ class _HttpxCall(BalancedCall[Any]):
                 return bool(value.isdigit()) and int(value) <= READ_AHEAD_BYTES
         return False
 
-    def hand_over(self, response: Any, sent: Any) -> Any:
+    def hand_over(self, pool: InstanceTransport, response: Any, sent: Any) -> Any:
         """Prepare a response for streaming to the caller, and restore the caller's read timeout."""
         sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
+        pool.watch(response)
         return response
 
 
@@ -285,7 +288,7 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
         pool, sent = self.addressed(endpoint, limit_s)
         response = pool.handle_request(sent)
         if not self.reads_ahead(response):
-            return self.hand_over(response, sent)
+            return self.hand_over(pool, response, sent)
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join(stream))
@@ -300,9 +303,10 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
 class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         pool, sent = self.addressed(endpoint, limit_s)
+        lookup_limit_s.set(self.lookup_s)
         response = await pool.handle_async_request(sent)
         if not self.reads_ahead(response):
-            return self.hand_over(response, sent)
+            return self.hand_over(pool, response, sent)
         stream = response.stream
         try:
             response.stream = self.library.ByteStream(b"".join([chunk async for chunk in stream]))
@@ -316,7 +320,7 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
 
 def _keep_tls(url: Any, response: Any) -> Any:
     """Prevent a redirect within the service from downgrading an https:// call."""
-    if response.has_redirect_location and url.scheme == "https":
+    if url.scheme == "https" and response.has_redirect_location:
         response.headers["location"] = with_scheme(response.headers["location"], url.host, "https")
     return response
 

@@ -65,6 +65,8 @@ class ServiceNames(ABC):
 
         The first call for a host blocks until the registry has responded.
         """
+        if port is None and (route := self.routes.get(host)):
+            return route
         found = self._find_cached(host, port, scheme)
         return found() if callable(found) else found
 
