@@ -22,7 +22,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from http.cookiejar import CookieJar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack, cast
 from urllib.parse import urlsplit
 
 from waypost._client.blocking import (
@@ -508,16 +508,20 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         if endpoint is not self._chosen:
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
+        self._attempt_url = url
         client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
         return client.request(self._method, url, **self._options)
 
     def classify(self, error: Exception) -> Outcome:
         outcome = classify_httpx_error(self._library, error)
-        # With redirects, the connection error may have occurred after the provider processed the
-        # request and redirected it. Treat the request as already sent.
-        if outcome == "failed_before_sending" and self._options.get("follow_redirects"):
-            return "failed_after_sending"
-        return outcome
+        if outcome != "failed_before_sending":
+            return outcome
+        # The connection error may belong to a redirect, or to a call that the request body made.
+        # In both cases, the request itself has been sent.
+        netloc = cast("httpx2.RequestError", error).request.url.netloc
+        is_own = netloc == self._library.URL(self._attempt_url).netloc
+        is_unsent = is_own and not self._options.get("follow_redirects")
+        return outcome if is_unsent else "failed_after_sending"
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self._library.TimeoutException)

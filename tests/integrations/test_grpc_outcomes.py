@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -162,3 +163,16 @@ async def test_retry_that_cannot_connect_does_not_hide_the_status(kind: str) -> 
         balancer = there.balancer(policy="round_robin", idempotent=["*/Get"])
         for _ in range(2):
             assert await call(kind, balancer, "Get") == StatusCode.RESOURCE_EXHAUSTED
+
+
+async def test_invalid_argument_raises_its_own_error_and_ends_the_attempt(kind: str) -> None:
+    async with servers() as there:
+        balancer = there.balancer()
+        module = waypost.grpc.aio if kind == "aio" else waypost.grpc
+        channel = module.channel("orders", balancer)
+        send = partial(channel.unary_unary("/t.T/Get"), b"x", no_such_option=1)
+        with pytest.raises(TypeError, match="no_such_option"):
+            await (send() if kind == "aio" else asyncio.to_thread(send))
+        await (channel.close() if kind == "aio" else asyncio.to_thread(channel.close))
+
+        assert balancer._router.find("orders").service.in_flight == 0

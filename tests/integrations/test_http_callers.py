@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -180,3 +181,20 @@ async def test_connections_to_an_instance_that_left_end_after_its_last_answer(
         await call("GET", URL)
         if name != "aiohttp":  # whose connector closes idle connections by itself
             await until(lambda: there.ports[0] not in there.connections.values(), 5)
+
+
+async def test_post_is_not_resent_if_its_body_fails_to_call_another_service(name: str) -> None:
+    async with replicas() as there, replicas(count=0, dead=1) as down:
+        async with caller(name, down.balancer()) as call:
+            (error,) = await asyncio.gather(call("GET", URL), return_exceptions=True)
+
+        def body() -> Iterator[bytes]:
+            yield b"first half"
+            raise error
+
+        async with caller(name, there.balancer()) as call:
+            with waypost.explain() as calls:
+                (result,) = await asyncio.gather(call("POST", URL, body()), return_exceptions=True)
+
+        assert isinstance(result, Exception)
+        assert len(calls[0].attempts) == 1

@@ -239,7 +239,7 @@ class LiveService:
         return elapsed_ns
 
     def release(self, started: "StartedCall") -> None:
-        """Stop tracking a call without recording its duration. This is used for streaming calls."""
+        """Stop tracking a call without recording an outcome or a duration."""
         with self._lock:
             self.in_flight -= 1
             self.pool.abandon(started.endpoint)

@@ -11,6 +11,7 @@ Example::
 import asyncio
 import copy
 import sys
+from contextlib import nullcontext
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
@@ -87,10 +88,10 @@ _UNSENT_ERRORS: Final = (
 _failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
     "failed", default=None
 )
-"""The task's last request and its error, if its connection broke on several attempts.
+"""The task's last request and its connection error, if aiohttp must not repeat the request.
 
-aiohttp repeats an idempotent request after such an error, which would repeat all of the attempts.
-The middleware raises the error again instead.
+aiohttp repeats an idempotent request after such an error. That would repeat all of the attempts, or
+send a used-up generator as an empty body, so the middleware raises the error again instead.
 """
 
 
@@ -120,13 +121,15 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         if (failed := _failed.get()) is not None:
             _failed.set(None)
             # aiohttp's retry is a new request object with the same timer.
-            if request is not failed[0] and request._timer is failed[0]._timer:  # pyright: ignore[reportPrivateUsage]
+            timer = getattr(request, "_timer", request)
+            if request is not failed[0] and timer is getattr(failed[0], "_timer", None):
                 raise failed[1]
         call = _AiohttpCall(router, route, request, handler)
         try:
             return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-            if call.is_idempotent and len(call.tried) > 1:
+            is_spent = getattr(request.body, "consumed", False)
+            if request.method in IDEMPOTENT_METHODS and (len(call.tried) > 1 or is_spent):
                 _failed.set((request, error))
             raise
 
@@ -255,7 +258,7 @@ async def _read_ahead(response: ClientResponse) -> None:
     try:
         if (error := body.exception()) is not None:
             raise error
-        with response._timer:  # pyright: ignore[reportPrivateUsage]
+        with getattr(response, "_timer", nullcontext()):
             # Unlike read(), wait_eof() ignores the session's total timeout, so run it under the
             # response's timer.
             await body.wait_eof()

@@ -4,7 +4,7 @@ Invariants:
 
 - A call that is not idempotent is retried only if nothing was sent.
 - Every attempt that is started is also ended. It lasts until its response body ends.
-- The call returns the response of its last attempt, or raises the client library's error.
+- The call returns the response of one of its attempts, or raises the client library's error.
 
 This code runs between network waits, when CPU caches are cold and each function call costs about a
 microsecond. The code path for a successful first attempt therefore avoids function calls where it

@@ -8,9 +8,10 @@ be retried.
 import ssl
 import sys
 from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import suppress
 from functools import cache, cached_property
 from math import inf
-from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
+from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 
 import msgspec
 
@@ -189,10 +190,15 @@ class _AnyTransport:
         An SDK hides which client it uses, and reports any exception as a connection error. A
         transport therefore also serves the other library, and both blocking and async clients.
         """
-        is_httpx2 = isinstance(request, getattr(sys.modules.get("httpx2"), "Request", ()))
-        twin_class = _bound_to(kind, sys.modules["httpx2" if is_httpx2 else "httpx"])
-        return self._twins.get(twin_class) or self._twins.setdefault(
-            twin_class, twin_class(self._balancer, **self._options)
+        for library in map(sys.modules.get, ("httpx2", "httpx")):
+            if isinstance(request, getattr(library, "Request", ())):
+                twin_class = _bound_to(kind, library)
+                return self._twins.get(twin_class) or self._twins.setdefault(
+                    twin_class, twin_class(self._balancer, **self._options)
+                )
+        raise TypeError(
+            f"This transport cannot send requests from {type(request).__module__}. Use a client "
+            "from httpx or httpx2."
         )
 
     def _twins_of(self, kind: "type[_AnyTransport]") -> list[Any]:
@@ -241,6 +247,9 @@ class _HttpxCall(BalancedCall[Any]):
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
     def classify(self, error: Exception) -> Outcome:
+        with suppress(AttributeError, RuntimeError):  # A transport's own errors have no request.
+            if cast("Any", error).request is not self.request:  # The body made another call.
+                return "client_error"
         return classify_httpx_error(self.library, error)
 
     def is_timeout(self, error: Exception) -> bool:

@@ -8,7 +8,6 @@ Sources: Finagle's ``RetryBudget``, and Dean and Barroso, The Tail at Scale (CAC
 
 import socket
 from collections import deque
-from contextlib import suppress
 from time import monotonic
 from typing import Final
 
@@ -108,12 +107,14 @@ class Route:
 
     def record_ended(self) -> None:
         """Pass the outcomes in ``ended`` to the pool."""
-        with suppress(IndexError):  # Another thread may take the last entry.
-            while self.ended:
+        while self.ended:
+            try:
                 started, outcome, waited_ns = self.ended.popleft()
-                started.endpoint.in_flight += 1  # ``end`` expects a call that is still in flight.
-                self.service.in_flight += 1
-                self.service.end(started, outcome, elapsed_ns=waited_ns)
+            except IndexError:  # Another thread has taken the last entry.
+                return
+            started.endpoint.in_flight += 1  # ``end`` expects a call that is still in flight.
+            self.service.in_flight += 1
+            self.service.end(started, outcome, elapsed_ns=waited_ns)
 
     def note_time(self, elapsed_s: float) -> None:
         self.slowest_s = max(self.slowest_s, elapsed_s)

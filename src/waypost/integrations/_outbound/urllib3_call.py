@@ -13,7 +13,7 @@ from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.open_body import OpenBody
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.sync_call import SyncCall
-from waypost.integrations._outbound.urllib3_connections import connect_limit_s, is_unsent
+from waypost.integrations._outbound.urllib3_connections import connecting, is_unsent
 
 _R = TypeVar("_R")
 
@@ -56,7 +56,7 @@ class Urllib3Call(SyncCall[_R]):
 
     def classify(self, error: Exception) -> Outcome:
         error = self.cause(error)
-        if isinstance(error, exceptions.ConnectTimeoutError) or is_unsent(error):
+        if not self.tried or is_unsent(error, id(self)):
             return "failed_before_sending"
         failures = exceptions.ProtocolError, exceptions.SSLError, exceptions.ReadTimeoutError
         return "failed_after_sending" if isinstance(error, failures) else "client_error"
@@ -78,7 +78,7 @@ class Urllib3Call(SyncCall[_R]):
             given.total = None
             given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
         connect, read = given if hasattr(given, "__len__") else (given, given)
-        connect_limit_s.set(self.connect_s)
+        connecting.set((id(self), self.connect_s))
         return _timeout(total, connect, read, limit_s)
 
 

@@ -24,12 +24,12 @@ from waypost.integrations._outbound.sync_call import (
     wait,
 )
 
-connect_limit_s: Final = ContextVar("connect_limit_s", default=inf)
-"""The time limit for the current attempt's connection, including the TLS handshake.
+connecting: Final = ContextVar("waypost_connecting", default=(0, inf))
+"""The id of the current call, and the time limit for its connection, including the TLS handshake.
 
 urllib3's connect timeout also applies while the request body is sent, so it cannot be shortened.
 """
-_UNSENT: Final = "waypost_is_unsent"
+_UNSENT: Final = "waypost_unsent_by"
 
 if TYPE_CHECKING:
     _Base = connection.HTTPConnection
@@ -37,13 +37,15 @@ else:
     _Base = object
 
 
-def is_unsent(error: object) -> bool:
-    """Return True if the error occurred while connecting, such as in a TLS handshake.
+def is_unsent(error: object, call_id: int) -> bool:
+    """Return True if the error occurred while the call was connecting.
 
-    urllib3 raises the same exception types for a failed handshake as for a failed response.
+    The type of the error does not show this. urllib3 raises the same types for a failed TLS
+    handshake as for a failed response, and a request body can raise the error of another call.
     """
     return isinstance(error, BaseException) and (
-        hasattr(error, _UNSENT) or any(map(is_unsent, (error.__cause__, *error.args)))
+        getattr(error, _UNSENT, None) == call_id
+        or any(is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
     )
 
 
@@ -61,11 +63,12 @@ class _InstanceConnection(_Base):
     def connect(self) -> None:
         self._chunked_type = None
         timeout_s = Timeout.resolve_default_timeout(self.timeout)
-        self.timeout = shorter(timeout_s, connect_limit_s.get())
+        call_id, limit_s = connecting.get()
+        self.timeout = shorter(timeout_s, limit_s)
         try:
             super().connect()
         except Exception as error:
-            setattr(error, _UNSENT, True)
+            setattr(error, _UNSENT, call_id)
             raise
         finally:
             self.timeout = timeout_s

@@ -23,7 +23,7 @@ from waypost.integrations._outbound.service_names import SUFFIX
 from waypost.integrations._outbound.tls import declares_tls
 from waypost.model import Instance, validate_service
 
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 """The polling interval while waiting for an instance to become available.
 
 Each poll only reads local memory, so frequent polling is cheap.
@@ -264,7 +264,7 @@ class GrpcCall(BalancedCall[Any]):
         return super().another(outcome, otherwise, is_timeout=is_timeout)
 
     def name_of(self, error: Any) -> str:
-        return str(error.code().name)
+        return str(error.code().name) if self.is_response(error) else super().name_of(error)
 
     def candidates(self) -> Iterator[Any]:
         """Choose the instance for a stream or a future, which cannot be retried once it is open.

@@ -15,7 +15,7 @@ from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.sync_call import SyncCall, current_side
 from waypost.integrations.grpc._sub_channels import (
     CONNECTING,
-    LOOK_S,
+    POLL_S,
     GrpcCall,
     NamedChannel,
     NamedMethod,
@@ -43,8 +43,8 @@ def channel(
         name: The service name.
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
             registry in ``$WAYPOST``.
-        credentials: TLS credentials. Server certificates are verified against ``name``. None uses
-            plaintext.
+        credentials: TLS credentials. Server certificates are verified against ``name``. With None,
+            only the instances that declare TLS are called with TLS.
         options: gRPC channel options as key-value pairs, applied to the connection to each
             instance.
         compression: The default compression for calls on this channel.
@@ -162,7 +162,7 @@ def _connects(sub_channel: Any, timeout_s: float | None) -> bool:
     core, ends_s = sub_channel._channel, time.time() + (inf if timeout_s is None else timeout_s)
     connecting = [each.value[0] for each in CONNECTING]
     while (state := core.check_connectivity_state(True)) in connecting and time.time() < ends_s:
-        core.watch_connectivity_state(state, time.time() + LOOK_S)
+        core.watch_connectivity_state(state, time.time() + POLL_S)
     return bool(state != grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0])
 
 
@@ -217,7 +217,7 @@ class _SyncMethod(NamedMethod):
             options["metadata"] = metadata
         call = _SyncGrpcCall(self, route, request, timeout, options)
         while options and call.waits_for_instance:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             call.renew_limit()
         return call
 
@@ -239,7 +239,7 @@ class _SyncChannel(NamedChannel, grpc.Channel):
         while callback in self._subscribed and not self.is_closed:
             if (state := self.get_state()) != reported:
                 callback(reported := state)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def close(self) -> None:
         self.is_closed = True

@@ -18,7 +18,7 @@ from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
 from waypost.integrations.grpc._sub_channels import (
     CONNECTING,
-    LOOK_S,
+    POLL_S,
     GrpcCall,
     NamedChannel,
     NamedMethod,
@@ -46,8 +46,8 @@ def channel(
         name: The service name.
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
             registry in ``$WAYPOST``.
-        credentials: TLS credentials. Server certificates are verified against ``name``. None uses
-            plaintext.
+        credentials: TLS credentials. Server certificates are verified against ``name``. With None,
+            only the instances that declare TLS are called with TLS.
         options: gRPC channel options as key-value pairs, applied to the connection to each
             instance.
         compression: The default compression for calls on this channel.
@@ -100,7 +100,7 @@ async def _run(
     timeout_s = None if ends_s is None else max(0, ends_s - monotonic())
     call = _AioGrpcCall(method, route, request, timeout_s, options)
     while options and call.waits_for_instance:
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
         call.renew_limit()
     return await make(call)
 
@@ -324,7 +324,7 @@ class _AioChannel(NamedChannel, grpc.aio.Channel):
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         await self.router.find_async(self.host)
         while self.get_state() == last_observed_state:  # noqa: ASYNC110
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def channel_ready(self) -> None:
         await self.wait_for_state_change(grpc.ChannelConnectivity.TRANSIENT_FAILURE)
