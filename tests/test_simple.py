@@ -335,6 +335,22 @@ def test_post_is_not_repeated_when_its_redirect_is_unreachable(
         assert (len(first.requests), app.requests) == (1, [])
 
 
+def test_post_is_not_repeated_when_its_body_fails_to_make_another_call(
+    registry: ServiceRegistry, app: App
+) -> None:
+    def body() -> Iterator[bytes]:
+        yield b"first half"
+        raise httpx2.ConnectError("refused", request=httpx2.Request("GET", "http://other/"))
+
+    with closing(App()) as first, ServiceConsumer(registry, policy="round_robin") as consumer:
+        for url in (first.url, app.url):
+            registry.register("uploading", url)
+
+        with pytest.raises(httpx2.ConnectError):
+            consumer.call_service(url_at(consumer, "uploading", first), "POST", content=body())
+        assert app.requests == []
+
+
 def test_request_never_fails_over_to_another_service(registry: ServiceRegistry, app: App) -> None:
     dead = App()
     dead.close()

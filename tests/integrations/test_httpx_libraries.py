@@ -30,3 +30,8 @@ async def test_any_transport_serves_any_client(library: str, adapter: str, kind:
             (module.Response, 200)
         ] * 4
         await until(lambda: not servers.connections)
+
+
+def test_request_of_an_unknown_library_is_refused() -> None:
+    with waypost.httpx.Transport() as transport, pytest.raises(TypeError, match="httpx or httpx2"):
+        transport.handle_request(object())

@@ -268,7 +268,7 @@ class Pool:
     def _end(self, endpoint: Endpoint, elapsed_ns: int, outcome: Outcome | None) -> None:
         endpoint.in_flight -= 1
         assert endpoint.in_flight >= 0, "Each call must be started once and ended once."
-        ok = outcome and outcome == "success"
+        ok = None if outcome is None else outcome == "success"
         if outcome in ("client_error", "overloaded"):
             self._latency.hold(endpoint)
         elif not self._latency.observe(endpoint, elapsed_ns, ok):

@@ -65,3 +65,8 @@ class _FollowedResponse(HTTPResponse):
     def close(self) -> None:
         self._close_body()
         super().close()
+
+
+for _method in ("read1", "shutdown"):  # Older versions lack these, and callers test for them.
+    if not hasattr(HTTPResponse, _method):
+        delattr(_FollowedResponse, _method)
