@@ -21,8 +21,9 @@ import math
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from http.cookiejar import CookieJar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
 from waypost._client.blocking import (
@@ -474,6 +475,8 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
     The retry rules are the same as in the httpx and requests integrations.
     """
 
+    _has_sent = False
+    """Whether the current attempt has begun to send its request."""
     status_field = "status_code"
 
     def __init__(
@@ -508,20 +511,24 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         if endpoint is not self._chosen:
             base = url_of(endpoint.instance)
             url = base.rstrip("/") + self._suffix if self._suffix else base
-        self._attempt_url = url
         client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
-        return client.request(self._method, url, **self._options)
+        self._has_sent = False
+        options = self._options.copy()
+        extensions = options.get("extensions") or {}
+        trace = partial(self._trace, extensions.get("trace"))
+        options["extensions"] = {**extensions, "trace": trace}
+        return client.request(self._method, url, **options)
+
+    def _trace(self, callers_trace: Any, event: str, details: object) -> None:
+        self._has_sent |= event.endswith("send_request_headers.started")
+        if callers_trace is not None:
+            callers_trace(event, details)
 
     def classify(self, error: Exception) -> Outcome:
         outcome = classify_httpx_error(self._library, error)
-        if outcome != "failed_before_sending":
-            return outcome
         # The connection error may belong to a redirect, or to a call that the request body made.
-        # In both cases, the request itself has been sent.
-        netloc = cast("httpx2.RequestError", error).request.url.netloc
-        is_own = netloc == self._library.URL(self._attempt_url).netloc
-        is_unsent = is_own and not self._options.get("follow_redirects")
-        return outcome if is_unsent else "failed_after_sending"
+        is_later = outcome == "failed_before_sending" and self._has_sent
+        return "failed_after_sending" if is_later else outcome
 
     def is_timeout(self, error: Exception) -> bool:
         return isinstance(error, self._library.TimeoutException)
