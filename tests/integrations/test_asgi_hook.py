@@ -120,6 +120,12 @@ def test_wsgi_application_or_factory_is_refused(app: object) -> None:
         waypost.asgi.registered(app, "orders")
 
 
+@pytest.mark.parametrize("app", [FastAPI(), FastAPI().__call__])
+def test_wsgi_hook_refuses_an_asgi_application(app: object) -> None:
+    with pytest.raises(TypeError, match="not a WSGI application"):
+        waypost.wsgi.registered(app, "orders")
+
+
 async def test_aiohttp_test_server_is_not_registered() -> None:
     app = waypost.aiohttp.registered(web.Application(), "orders")
 

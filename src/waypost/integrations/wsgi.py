@@ -6,12 +6,13 @@ Example::
 """
 
 import atexit
+import inspect
 import os
 import signal
 import sys
 import traceback
 from collections.abc import Callable
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from waypost._client.forks import running_uwsgi
 from waypost.integrations import gunicorn
@@ -20,7 +21,9 @@ from waypost.integrations._inbound.measured_apps import MeasuredWsgi
 from waypost.integrations._inbound.own_address import AddressSearch
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
+    finish_requests,
     registered_by_master,
+    stop_all,
 )
 from waypost.integrations._inbound.stop_signal import (
     StopSignal,
@@ -37,8 +40,17 @@ __all__ = ["HookOptions", "registered"]
 _App = TypeVar("_App")
 
 
+class _Hook(NamedTuple):
+    registration: ServerRegistration
+    options: HookOptions
+    meter: LoadMeter
+
+
+_hooks: Final[list[_Hook]] = []
+
+
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
-    """Wrap a WSGI application so that it is registered while its server is running.
+    """Register a WSGI application while its server is running.
 
     WSGI has no startup event, so this function immediately starts a background search for the port
     that serves the application. All workers of a server share one instance. On SIGTERM, the
@@ -58,19 +70,16 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         Invalid: The service name is malformed, ``drain`` or ``linger`` is negative, or the process
             uses eventlet.
         SystemExit: uWSGI has a configuration that cannot work. The message names the fix.
-        TypeError: An option is unknown.
+        TypeError: ``app`` is an ASGI application, or an option is unknown.
     """
+    if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
+        raise TypeError(f"{app!r} is not a WSGI application. Use waypost.asgi.registered.")
     if name in registered_by_master:
         return app
     if (arbiter := _preloading_gunicorn()) is not None:
         _add_when_ready(arbiter, gunicorn.registered(name, **options))
         return app
-    meter = LoadMeter()
-    registration = ServerRegistration(name, meter, options)
-    if uwsgi := running_uwsgi():
-        register_uwsgi(uwsgi, registration, options.get("port"))
-    elif os.environ.get("WERKZEUG_RUN_MAIN") != "true":  # Flask's reloader registers its child.
-        _register_process(registration, options.get("port"))
+    meter = _meter_for(name, options)
     flask: Any = app
     if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
         flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, meter)
@@ -78,23 +87,46 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     return cast("_App", MeasuredWsgi(app, meter))
 
 
-def _register_process(registration: ServerRegistration, port: int | None) -> None:
-    def drain() -> None:
-        registration.stop(drain=True)
-        # Waitress, gevent and Flask have no supervisor, and exit without finishing requests.
-        if supervisor_id() is None or is_hypercorn():
-            registration.finish_requests()
+def _meter_for(name: str, options: HookOptions) -> LoadMeter:
+    """Start a registration unless an equal one is running, and return its meter.
 
-    stop_signal = StopSignal(drain)
-    stop_signal.hold_hypercorn()
+    An application factory may run many times in one process, for example once for each test.
+    """
+    uwsgi = running_uwsgi()
+    for hook in _hooks:
+        is_equal = (hook.registration.name, hook.options) == (name, options)
+        if is_equal and (uwsgi or hook.registration.is_running):  # uWSGI starts it after the fork.
+            return hook.meter
+    meter = LoadMeter()
+    registration = ServerRegistration(name, meter, options)
+    if uwsgi:
+        register_uwsgi(uwsgi, registration, options.get("port"))
+    elif os.environ.get("WERKZEUG_RUN_MAIN") != "true":  # Flask's reloader registers the parent.
+        _register_process(registration, options.get("port"))
+    _hooks.append(_Hook(registration, options, meter))
+    return meter
+
+
+def _drain() -> None:
+    stop_all([hook.registration for hook in _hooks], drain=True)
+    # Waitress, gevent and Flask have no supervisor, and exit without finishing requests.
+    if supervisor_id() is None or is_hypercorn():
+        finish_requests(lambda: any(hook.meter.has_requests for hook in _hooks))
+
+
+_stop_signal: Final = StopSignal(_drain)
+
+
+def _register_process(registration: ServerRegistration, port: int | None) -> None:
+    _stop_signal.hold_hypercorn()
     if is_main_thread() and hasattr(signal, "SIGURG"):
         # The server installs its SIGTERM handler after this function returns, and only the main
         # thread can replace a signal handler. The background thread therefore sends SIGURG to the
         # main thread, whose SIGURG handler wraps the server's SIGTERM handler. SIGURG is safe to
         # use because it is ignored by default.
-        signal.signal(signal.SIGURG, lambda _, __: stop_signal.hold())
+        signal.signal(signal.SIGURG, lambda _, __: _stop_signal.hold())
         registration.on_look = lambda: (
-            None if stop_signal.is_held else signal_main_thread(signal.SIGURG)
+            None if _stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
     registration.start(AddressSearch(port), is_worker=True)
     atexit.register(registration.stop, drain=False)

@@ -30,6 +30,11 @@ def work():
 app = waypost.wsgi.registered(print, "orders")
 loop.call_soon_threadsafe(work)
 """
+FACTORY = """
+import flask, waypost
+for _ in range(3):
+    app = waypost.wsgi.registered(waypost.wsgi.registered(flask.Flask(""), "orders"), "billing")
+"""
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
 import gevent, gevent.pywsgi, shop.caller
@@ -105,6 +110,23 @@ async def test_running_request_finishes_after_the_drain(command: str) -> None:
         assert await response == (200, "0")
         await stopping
         assert ("stopped by its own handler" in there.log) == ("gevent" in command)
+
+
+async def test_factory_that_is_called_repeatedly_has_one_instance_per_name() -> None:
+    async with (
+        empty_fleet("waitress-serve --listen 127.0.0.1:8000 factory:app", 1) as there,
+        there.client.watch("orders") as orders,
+        there.client.watch("billing") as billing,
+    ):
+        (there.folder / "factory.py").write_text(FACTORY)
+        await there.start(*there.ports)
+        await until(lambda: there.client.service("billing").instances)
+        await there.stop(there.ports[0])
+
+        for watch in (orders, billing):
+            seen = [await anext(watch) for _ in range(3)]
+            assert [change.kind for change in seen] == ["up", "changed", "down"]
+            assert seen[1].record.health == "draining"
 
 
 async def test_uwsgi_workers_open_their_own_client() -> None:

@@ -11,6 +11,7 @@ from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import AddressSearch, is_listening
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
+    finish_requests,
     registered_by_master,
 )
 from waypost.integrations._inbound.stop_signal import StopSignal, is_hypercorn
@@ -84,9 +85,9 @@ class AsyncServer:
     def _drain(self) -> None:
         self.registration.stop(drain=True)
         if self.has_open_work is not None:
-            self.registration.finish_requests(self.has_open_work)
+            finish_requests(self.has_open_work)
         elif self.cancels_requests or is_hypercorn():
-            self.registration.finish_requests()
+            finish_requests(lambda: self.meter.has_requests)
 
 
 def _is_started_by_test_client() -> bool:

@@ -11,8 +11,9 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from time import monotonic, sleep
 from typing import Any, Final
 
@@ -190,18 +191,6 @@ class ServerRegistration:
             if not self._is_searching:  # A probe of another program's port must not delay the exit.
                 self._has_ended.wait(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
         required.discard(self._readiness)
-
-    def finish_requests(self, is_busy: Callable[[], bool] | None = None) -> None:
-        """Block until this process is idle, or until ``FINISH_S`` has passed.
-
-        By default, the process is idle if it has no running request.
-        """
-        ends_s, idle_looks = monotonic() + FINISH_S, 0
-        # Look several times, because the server may still be sending the last response.
-        while self._meter is not None and idle_looks < 3 and monotonic() < ends_s:
-            is_idle = not (is_busy() if is_busy else self._meter.has_requests)
-            idle_looks = idle_looks + 1 if is_idle else 0
-            sleep(LOOK_S)
 
     def report_only(self) -> None:
         """Start reporting this process's load without registering an instance.
@@ -395,6 +384,22 @@ class ServerRegistration:
             log.warning(
                 "Could not drain %s. %s", self.name, str(error) or "The registry did not respond."
             )
+
+
+def stop_all(registrations: Iterable[ServerRegistration], *, drain: bool) -> None:
+    """Stop registrations concurrently, and block until all of them have ended."""
+    stops = [partial(registration.stop, drain=drain) for registration in registrations]
+    for has_ended in [start_thread(stop, "waypost drain") for stop in stops]:
+        has_ended.wait()
+
+
+def finish_requests(is_busy: Callable[[], bool]) -> None:
+    """Block until ``is_busy`` returns False, or until ``FINISH_S`` has passed."""
+    ends_s, idle_looks = monotonic() + FINISH_S, 0
+    # Look several times, because the server may still be sending the last response.
+    while idle_looks < 3 and monotonic() < ends_s:
+        idle_looks = 0 if is_busy() else idle_looks + 1
+        sleep(LOOK_S)
 
 
 def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:

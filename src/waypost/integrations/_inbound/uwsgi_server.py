@@ -12,13 +12,12 @@ import atexit
 import os
 import signal
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from waypost._client.forks import after_uwsgi_fork, running_uwsgi
 from waypost._client.os_threads import OsLock, start_thread, unpatched
 from waypost.integrations._inbound.own_address import AddressSearch, Listening
-from waypost.integrations._inbound.server_registration import ServerRegistration
+from waypost.integrations._inbound.server_registration import ServerRegistration, stop_all
 from waypost.integrations._inbound.stop_signal import c_handler, set_c_handler
 
 _HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
@@ -172,9 +171,7 @@ class _StopSignals:
         if not self._graceful_handler:
             return
         drain = number != signal.SIGHUP or not _hangup_means_reload(running_uwsgi())
-        stops = [partial(registration.stop, drain=drain) for registration in _registrations]
-        for has_ended in [start_thread(stop, "waypost drain") for stop in stops]:
-            has_ended.wait()
+        stop_all(_registrations, drain=drain)
         # Only on SIGHUP does a worker finish its requests before it exits.
         with self._lock:
             self._is_drained = True
