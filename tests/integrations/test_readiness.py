@@ -6,6 +6,8 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +16,7 @@ import waypost
 from tests.integrations.replicas import until
 from tests.server.cluster.nodes import scenario
 from tests.system.security.secured import administer, allow, connection_string_for
+from waypost._client import own_host
 from waypost._protocol.identities import Grants
 from waypost._server.app import _public_host
 from waypost.integrations._inbound import server_registration
@@ -116,6 +119,18 @@ async def test_provider_beside_a_node_registers_a_host_that_it_listens_on(
 
     assert registration.instance.host == registered
     assert ("other machines cannot reach it" in caplog.text) == (registered == "127.0.0.1")
+
+
+def test_public_address_is_used_on_a_system_with_one_loopback_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(own_host, "_OTHER_LOOPBACK", "::1")  # macOS has no 127.0.0.2.
+    connection: Any = SimpleNamespace(
+        local_host="127.0.0.1", welcome=SimpleNamespace(public_host="127.0.0.3")
+    )
+
+    with socket.create_server(("0.0.0.0", 0)) as listener:
+        assert own_host.default_host(connection, listener.getsockname()[1]) == "127.0.0.3"
 
 
 @pytest.mark.parametrize(

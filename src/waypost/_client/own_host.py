@@ -15,9 +15,12 @@ from waypost._client.host_names import is_ip_address
 log = logging.getLogger("waypost.client")
 
 _OTHER_LOOPBACK: Final = "127.0.0.2"
-"""An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1."""
+"""An address at which a server is reachable if it listens on 0.0.0.0, but not on 127.0.0.1.
+
+It replaces a public host that is a name, because a lookup would block the client's loop.
+"""
 _CONNECT_S: Final = 0.1
-"""The timeout for a connection over loopback, which the kernel accepts or refuses immediately."""
+"""The timeout for a connection to this machine, which the kernel accepts or refuses immediately."""
 
 
 def default_host(connection: Connection, port: int) -> str:
@@ -25,8 +28,8 @@ def default_host(connection: Connection, port: int) -> str:
     local, public = connection.local_host, connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
         return local
-    is_loopback_only = _accepts(local, port) and not _accepts(_OTHER_LOOPBACK, port)
-    if not is_loopback_only and _may_be_local(public):
+    other = public if is_ip_address(public) else _OTHER_LOOPBACK
+    if _may_be_local(public) and (not _accepts(local, port) or _accepts(other, port)):
         return public
     log.warning(
         "Port %d is registered at the loopback address %s, so other machines cannot reach it. "
