@@ -18,8 +18,8 @@ class ServeOptions(TypedDict, total=False):
             Defaults to 5.
         linger: How long to keep serving after the drain, in seconds. Defaults to 0.5.
         host: The address that consumers connect to. Defaults to ``$WAYPOST_INSTANCE_HOST``, then to
-            the address that the server is bound to, and then to the local address of the connection
-            to the registry.
+            the address that the server is bound to, and then to an address of this machine that
+            the registry can reach.
         id: The instance id. Defaults to a generated, unique id.
         weight: The share of traffic relative to other instances, for the "weighted" policy.
         zone: The availability zone of the instance. Defaults to ``$WAYPOST_ZONE``.
@@ -59,7 +59,7 @@ class ServeOptions(TypedDict, total=False):
 
 
 class HookOptions(ServeOptions, total=False):
-    """Options of the ``registered`` hooks for ASGI, WSGI, gunicorn and Celery.
+    """Options of the ``registered`` hooks for ASGI, WSGI, aiohttp, gunicorn and Celery.
 
     All keys of ``waypost.integrations.grpc.aio.ServeOptions`` are accepted too. They are
     ``registry``, ``drain`` (5 seconds by default), ``linger`` (0.5 seconds by default), and the
