@@ -109,7 +109,7 @@ def _is_from_server(scope: Any) -> bool:
     """Return True if a request arrived on a socket of this process, and not from a test client."""
     host, port = scope.get("server") or ("", None)
     if is_ip_address(host):
-        return bool(port) and is_listening(int(port))
+        return port is not None and is_listening(int(port))
     return "/" in host and is_listening(0)  # The host of a Unix socket is its path.
 
 
