@@ -39,13 +39,35 @@ _PUSHBACK_S_MAX: Final = 10.0
 
 The caller has not asked for retries, so an error is more useful than a long, silent pause.
 """
-_MESSAGE_ERRORS: Final = ("message larger than max", "Exception serializing request")
+_MESSAGE_ERRORS: Final = (
+    "message larger than max",
+    "Exception serializing request",
+    "Invalid metadata",
+)
 """Details of the errors with which gRPC itself rejects a message, whichever instance is called."""
+
+
+def layers_of(channel: Any) -> list[Any]:
+    """Return a blocking channel's interceptor wrappers, followed by the channel inside them."""
+    inner = getattr(channel, "_channel", None)
+    return [channel, *layers_of(inner)] if isinstance(inner, grpc.Channel) else [channel]
+
+
+def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
+    """Return a subclass of ``base`` for each kind of method.
+
+    Libraries such as google-api-core tell streams from unary methods by their classes.
+    """
+    classes: dict[str, Callable[..., Any]] = {}
+    for kind in ("unary_unary", "unary_stream", "stream_unary", "stream_stream"):
+        name = kind.title().replace("_", "") + "MultiCallable"
+        classes[kind] = getattr(api, name).register(type(name, (base,), {}))
+    return classes
 
 
 class SubChannel:
     def __init__(self, channel: Any) -> None:
-        self.channel = channel
+        self.channel = layers_of(channel)[-1]  # Tracers wrap the service's channel instead.
         self.methods: dict[object, Any] = {}
 
 
@@ -91,7 +113,7 @@ class NamedChannel:
             return SubChannel(api.secure_channel(target, secure, **arguments))
 
         self.subs = InstancePools(connect)
-        self.method_class: Callable[..., Any]
+        self.method_classes: dict[str, Callable[..., Any]]
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
         """Return the connectivity state, which is ``READY`` if an instance can be picked."""
@@ -101,17 +123,20 @@ class NamedChannel:
             return grpc.ChannelConnectivity.READY
         return grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
+    def _method(self, kind: str, path: str, codecs: tuple[Any, ...], more: dict[str, Any]) -> Any:
+        return self.method_classes[kind](self, kind, path, codecs, more)
+
     def unary_unary(self, method: str, *codecs: Any, **more: Any) -> Any:
-        return self.method_class(self, "unary_unary", method, codecs, more)
+        return self._method("unary_unary", method, codecs, more)
 
     def unary_stream(self, method: str, *codecs: Any, **more: Any) -> Any:
-        return self.method_class(self, "unary_stream", method, codecs, more)
+        return self._method("unary_stream", method, codecs, more)
 
     def stream_unary(self, method: str, *codecs: Any, **more: Any) -> Any:
-        return self.method_class(self, "stream_unary", method, codecs, more)
+        return self._method("stream_unary", method, codecs, more)
 
     def stream_stream(self, method: str, *codecs: Any, **more: Any) -> Any:
-        return self.method_class(self, "stream_stream", method, codecs, more)
+        return self._method("stream_stream", method, codecs, more)
 
 
 class NamedMethod:

@@ -6,7 +6,8 @@ import weakref
 from collections.abc import Callable
 from contextvars import copy_context
 from math import inf
-from typing import Any, Self
+from types import FunctionType
+from typing import Any, Final, Self
 
 import grpc
 
@@ -20,10 +21,14 @@ from waypost.integrations.grpc._sub_channels import (
     NamedChannel,
     NamedMethod,
     Options,
+    layers_of,
+    method_classes,
 )
 from waypost.integrations.grpc._watchdog import watch, watchdog
 
 _OnState = Callable[[grpc.ChannelConnectivity], None]
+_MORE_OPTIONS: Final = ("credentials", "wait_for_ready", "compression")
+"""The options that a caller may pass by position, after ``metadata``."""
 
 
 def channel(
@@ -55,7 +60,26 @@ def channel(
     Raises:
         Invalid: The service name is malformed.
     """
-    return _SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
+    named = _SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
+    return _instrumented(named)
+
+
+def _instrumented(named: "_SyncChannel") -> grpc.Channel:
+    """Wrap a channel in the interceptors that a tracer adds to every blocking channel.
+
+    OpenTelemetry and Sentry patch ``grpc.insecure_channel``. Their wrappers hide the connection and
+    turn streams into generators, so they cannot stay on the channels of the instances.
+    """
+    create: Any = grpc.insecure_channel
+    if type(create) is FunctionType and create.__globals__["__name__"] == "grpc":
+        return named  # Don't start gRPC's core yet, because the process may still fork.
+    *wrappers, unused = layers_of(create(named.name))
+    unused.close()
+    if not wrappers:
+        return named
+    wrappers[-1]._channel = named
+    outermost: grpc.Channel = wrappers[0]
+    return outermost
 
 
 class _NoInstanceError(grpc.RpcError):
@@ -172,9 +196,10 @@ class _SyncMethod(NamedMethod):
         request: Any = None,
         timeout: float | None = None,
         metadata: Any = None,
+        *more: Any,
         **options: Any,
     ) -> Any:
-        call = self._prepare(request, timeout, metadata, options)
+        call = self._prepare(request, timeout, metadata, more, options)
         if self.kind == "unary_unary":
             return call.run()
         return (
@@ -186,9 +211,10 @@ class _SyncMethod(NamedMethod):
         request: Any = None,
         timeout: float | None = None,
         metadata: Any = None,
+        *more: Any,
         **options: Any,
     ) -> Any:
-        call = self._prepare(request, timeout, metadata, options)
+        call = self._prepare(request, timeout, metadata, more, options)
         if self.kind == "stream_unary":
             future = call.start("future")
             return future.result(), future
@@ -200,12 +226,18 @@ class _SyncMethod(NamedMethod):
         request: Any = None,
         timeout: float | None = None,
         metadata: Any = None,
+        *more: Any,
         **options: Any,
     ) -> Any:
-        return self._prepare(request, timeout, metadata, options).start("future")
+        return self._prepare(request, timeout, metadata, more, options).start("future")
 
     def _prepare(
-        self, request: Any, timeout: float | None, metadata: Any, options: dict[str, Any]
+        self,
+        request: Any,
+        timeout: float | None,
+        metadata: Any,
+        more: tuple[Any, ...],
+        options: dict[str, Any],
     ) -> _SyncGrpcCall:
         channel = self.channel
         route = channel.router.routes.get(channel.host) or channel.router.find(channel.host)
@@ -213,6 +245,8 @@ class _SyncMethod(NamedMethod):
         for sub in channel.subs.take_unused():
             sub.channel.close()
         request = options.pop("request_iterator", request)
+        if more:
+            options.update(zip(_MORE_OPTIONS[: len(more)], more, strict=True))
         if metadata is not None:
             options["metadata"] = metadata
         call = _SyncGrpcCall(self, route, request, timeout, options)
@@ -223,7 +257,7 @@ class _SyncMethod(NamedMethod):
 
 
 class _SyncChannel(NamedChannel, grpc.Channel):
-    method_class = _SyncMethod
+    method_classes = method_classes(_SyncMethod, grpc)
     _subscribed: tuple[_OnState, ...] = ()
 
     def subscribe(self, callback: _OnState, try_to_connect: bool = False) -> None:  # noqa: ARG002

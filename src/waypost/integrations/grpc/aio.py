@@ -23,6 +23,7 @@ from waypost.integrations.grpc._sub_channels import (
     NamedChannel,
     NamedMethod,
     Options,
+    method_classes,
 )
 
 __all__ = ["LoadInterceptor", "ServeOptions", "channel", "serve"]
@@ -59,15 +60,19 @@ def channel(
     Raises:
         Invalid: The service name is malformed.
     """
-    return _AioChannel(
+    for_instances = list(interceptors or ())
+    named = _AioChannel(
         grpc.aio,
         name,
         balancer,
         credentials,
         options,
         compression=compression,
-        interceptors=interceptors,
+        interceptors=for_instances,
     )
+    # The clients that Google's GAPIC generator writes append to this attribute of any channel.
+    vars(named)["_unary_unary_interceptors"] = for_instances
+    return named
 
 
 class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
@@ -319,7 +324,7 @@ class _AioMethod(NamedMethod):
 
 
 class _AioChannel(NamedChannel, grpc.aio.Channel):
-    method_class = _AioMethod
+    method_classes = method_classes(_AioMethod, grpc.aio)
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         await self.router.find_async(self.host)
