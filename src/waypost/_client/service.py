@@ -227,6 +227,7 @@ class LiveService:
         endpoint = started.endpoint
         if elapsed_ns is None:
             elapsed_ns = self._clock_ns() - started.began_ns
+        elapsed_ns = max(elapsed_ns, 0)  # A test may have replaced the clock during the call.
         with self._lock:
             self.in_flight -= 1
             if outcome is None:

@@ -197,7 +197,8 @@ class Latency:
 
     def _advance(self) -> None:
         last_contact_ns = self._clock()
-        self._now_ns += min(last_contact_ns - self.last_contact_ns, SILENCE_NS_MAX)
+        # Test tools such as freezegun move even the monotonic clock backward.
+        self._now_ns += min(max(last_contact_ns - self.last_contact_ns, 0), SILENCE_NS_MAX)
         self.last_contact_ns = last_contact_ns
         if self._now_ns - self._origin_ns > ORIGIN_AGE_MAX_NS:
             self._move_origin()
