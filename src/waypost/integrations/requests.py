@@ -138,19 +138,25 @@ class Adapter(HTTPAdapter):
 
 
 class _InstanceAdapter(HTTPAdapter):
+    """The adapter for one instance. It calls the hooks of ``like``, which may be a subclass."""
+
     def __init__(self, instance: Instance, like: HTTPAdapter) -> None:
         super().__init__()
+        self._like = like
         self.poolmanager.connection_pool_kw = like.poolmanager.connection_pool_kw
         self.poolmanager.pool_classes_by_scheme = POOL_CLASSES
         self._address = {"host": instance.host, "port": instance.port}
         self._declares_tls = declares_tls(instance)
 
-    def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:  # noqa: ARG002
+    def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
         # requests turns verification off if the URL's scheme is http, so pass the pool's scheme.
-        super().cert_verify(conn, f"{conn.scheme}://", verify, cert)
+        self._like.cert_verify(conn, f"{conn.scheme}:{url.partition(':')[2]}", verify, cert)
+
+    def add_headers(self, request: Any, **options: Any) -> None:
+        self._like.add_headers(request, **options)
 
     def build_response(self, req: Any, resp: Any) -> requests.Response:
-        response = super().build_response(req, resp)
+        response = self._like.build_response(req, resp)
         if response.is_redirect:
             # Keep the caller's scheme. That prevents a downgrade of an https:// call, and lets an
             # http:// call continue in a session that has the adapter mounted only for http://.
@@ -163,7 +169,7 @@ class _InstanceAdapter(HTTPAdapter):
     def build_connection_pool_key_attributes(
         self, request: Any, verify: Any, cert: Any = None
     ) -> Any:
-        where, more = super().build_connection_pool_key_attributes(request, verify, cert)
+        where, more = self._like.build_connection_pool_key_attributes(request, verify, cert)
         if self._declares_tls or where["scheme"] == "https":
             where["scheme"], more["server_hostname"] = "https", where["host"]
         return where | self._address, more

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 import urllib3
-from urllib3 import Timeout, connection
+from urllib3 import Timeout, connection, connectionpool
 
 from waypost.integrations._outbound.balanced_call import shorter
 from waypost.integrations._outbound.reuse import reuse_of
@@ -33,8 +33,10 @@ _UNSENT: Final = "waypost_unsent_by"
 
 if TYPE_CHECKING:
     _Base = connection.HTTPConnection
+    _pooled = connection
 else:
     _Base = object
+    _pooled = connectionpool  # During a cassette, vcrpy replaces the classes in ``connection``.
 
 
 def is_unsent(error: object, call_id: int) -> bool:
@@ -147,20 +149,27 @@ class _Reader(io.RawIOBase):
 
 
 # These classes have the names of urllib3's classes, because the names appear in error messages.
-class HTTPConnection(_InstanceConnection, connection.HTTPConnection):
+class HTTPConnection(_InstanceConnection, _pooled.HTTPConnection):
     pass
 
 
-class HTTPSConnection(_InstanceConnection, connection.HTTPSConnection):
+class HTTPSConnection(_InstanceConnection, _pooled.HTTPSConnection):
     pass
+
+
+def _unless_replaced(own: type, pool_class: Any) -> Any:
+    """Return a ``ConnectionCls`` that gives way to a test tool's stub, such as that of vcrpy."""
+    return property(
+        lambda _: own if issubclass(own, pool_class.ConnectionCls) else pool_class.ConnectionCls
+    )
 
 
 class HTTPConnectionPool(urllib3.HTTPConnectionPool):
-    ConnectionCls: Any = HTTPConnection
+    ConnectionCls: Any = _unless_replaced(HTTPConnection, urllib3.HTTPConnectionPool)
 
 
 class HTTPSConnectionPool(urllib3.HTTPSConnectionPool):
-    ConnectionCls: Any = HTTPSConnection
+    ConnectionCls: Any = _unless_replaced(HTTPSConnection, urllib3.HTTPSConnectionPool)
 
 
 POOL_CLASSES: Final[Any] = {"http": HTTPConnectionPool, "https": HTTPSConnectionPool}
