@@ -24,7 +24,7 @@ def call_wsgi(meter: LoadMeter, body: Any, status: int = 200, wrapper: Any = Fil
         start_response(f"{status} Reason", [])
         return body
 
-    return MeasuredWsgi(app, meter)({"wsgi.file_wrapper": wrapper}, lambda *_: None)
+    return MeasuredWsgi(app, "orders", meter)({"wsgi.file_wrapper": wrapper}, lambda *_: None)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,9 @@ async def test_asgi_request_lasts_until_its_body_ends(ending: str, failed: int) 
             raise ConnectionResetError
 
     with suppress(OSError, asyncio.CancelledError):
-        await MeasuredAsgi(app, meter, lambda: None)({"type": "http", "path": "/"}, receive, send)
+        await MeasuredAsgi(app, "orders", meter, lambda: None)(
+            {"type": "http", "path": "/"}, receive, send
+        )
 
     assert during == [(1, 0, True)]
     assert counts(meter) == (1, failed, False)

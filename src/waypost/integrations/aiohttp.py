@@ -74,7 +74,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         # aiohttp freezes the application after its last startup handler has succeeded.
         server.start(is_ready=lambda: app.frozen)
 
-    measure(app, server.meter)
+    measure(app, name, server.meter)
     app.on_startup.append(started)
     app.on_shutdown.insert(0, lambda _: server.stop())
     return app

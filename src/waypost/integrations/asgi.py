@@ -64,7 +64,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         host = options.get("host") or os.environ.get(HOST_VARIABLE)
         inner = work = OpenWork(OwnHosts(inner, name, host))
         server.has_open_work = work.exists
-    measured = MeasuredAsgi(inner, server.meter, server.start, server.stop)
+    measured = MeasuredAsgi(inner, name, server.meter, server.start, server.stop)
     if "daphne.server" in sys.modules:
         # Django projects may import Daphne under any server, but only Daphne runs the reactor.
         sys.modules["twisted.internet.reactor"].callLater(0, started_by_daphne)

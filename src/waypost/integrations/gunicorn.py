@@ -89,12 +89,12 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
             if "aiohttp" in str(server.worker_class.__mro__):
                 from waypost.integrations._inbound.aiohttp_server import measured_factory
 
-                return measured_factory(app, meter, started)
+                return measured_factory(app, name, meter, started)
             is_asgi = re.search("asgi|uvicorn", str(server.worker_class.__mro__), re.IGNORECASE)
             if is_asgi and getattr(server.cfg, "asgi_lifespan", "") != "off":
-                return MeasuredAsgi(app, meter, started)
+                return MeasuredAsgi(app, name, meter, started)
             started()
-            return app if is_asgi else MeasuredWsgi(app, meter)
+            return app if is_asgi else MeasuredWsgi(app, name, meter)
 
         server.app.wsgi = load
         StopSignal(lambda: registration.stop(drain=True)).hold()

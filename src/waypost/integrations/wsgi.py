@@ -82,9 +82,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     meter = _meter_for(name, options)
     flask: Any = app
     if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
-        flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, meter)
+        flask.wsgi_app = MeasuredWsgi(flask.wsgi_app, name, meter)
         return app
-    return cast("_App", MeasuredWsgi(app, meter))
+    return cast("_App", MeasuredWsgi(app, name, meter))
 
 
 def _meter_for(name: str, options: HookOptions) -> LoadMeter:
@@ -128,7 +128,7 @@ def _register_process(registration: ServerRegistration, port: int | None) -> Non
         registration.on_look = lambda: (
             None if _stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
-    registration.start(AddressSearch(port), is_worker=True)
+    registration.start(AddressSearch(port, registration.name), is_worker=True)
     atexit.register(registration.stop, drain=False)
 
 

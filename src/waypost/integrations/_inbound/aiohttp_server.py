@@ -7,17 +7,17 @@ from aiohttp import web
 
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_PATH
+from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
 
 
-def measure(app: web.Application, meter: LoadMeter) -> None:
+def measure(app: web.Application, service: str, meter: LoadMeter) -> None:
     """Add the middleware in front of the application's own, which may require authentication."""
     running: dict[int, MeasuredRequest] = {}  # by writer, which clones of a request share
 
     @web.middleware
     async def middleware(request: web.Request, handler: Any) -> web.StreamResponse:
-        if request.path == PROBE_PATH:
+        if request.path == PROBE_PATH and is_probe_for(service, request.headers.get(PROBE_HEADER)):
             status, headers, body = readiness_response()
             return web.Response(status=status, headers=headers, body=body)
         measured = running[id(request.writer)] = MeasuredRequest(meter)
@@ -47,7 +47,7 @@ def measure(app: web.Application, meter: LoadMeter) -> None:
 
 
 def measured_factory(
-    app: Any, meter: LoadMeter, started: Callable[[], None]
+    app: Any, service: str, meter: LoadMeter, started: Callable[[], None]
 ) -> Callable[[], Awaitable[Any]]:
     """Return a factory for aiohttp's gunicorn worker that calls ``started`` after the startup.
 
@@ -61,7 +61,7 @@ def measured_factory(
     async def create() -> Any:
         created = app if isinstance(app, web.Application) else await app()
         served: web.Application = created.app if isinstance(created, web.AppRunner) else created
-        measure(served, meter)
+        measure(served, service, meter)
         served.on_startup.append(on_startup)
         return created
 

@@ -56,7 +56,7 @@ class AsyncServer:
             holds_signal: Whether to drain the instance before the server receives SIGTERM.
             is_ready: Returns False while the application is still starting.
         """
-        registration, search = self.registration, AddressSearch(self._port)
+        registration, search = self.registration, AddressSearch(self._port, self.registration.name)
         if (
             self.is_replaced
             or registration.name in registered_by_master

@@ -13,13 +13,19 @@ from waypost._client.host_names import is_ip_address
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.load_meter import LoadMeter, MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_PATH, is_listening
+from waypost.integrations._inbound.own_address import (
+    PROBE_HEADER,
+    PROBE_PATH,
+    is_listening,
+    is_probe_for,
+)
 from waypost.integrations._inbound.readiness import readiness_response
 
 log = logging.getLogger("waypost.integrations")
 
 Step = Callable[[], Awaitable[None]]
 
+_WSGI_PROBE_HEADER = "HTTP_" + PROBE_HEADER.upper().replace("-", "_")
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
 
@@ -43,16 +49,18 @@ class AppWrapper:
 
 
 class _MeasuredApp(AppWrapper):
-    def __init__(self, app: Any, meter: LoadMeter) -> None:
+    def __init__(self, app: Any, service: str, meter: LoadMeter) -> None:
         super().__init__(app)
-        self._meter = meter
+        self._service, self._meter = service, meter
 
 
 class MeasuredWsgi(_MeasuredApp):
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
-        if environ.get("PATH_INFO") == PROBE_PATH:
+        if environ.get("PATH_INFO") == PROBE_PATH and is_probe_for(
+            self._service, environ.get(_WSGI_PROBE_HEADER)
+        ):
             status, headers, text = readiness_response()
             start_response(f"{status.value} {status.phrase}", headers)
             return [text]
@@ -115,7 +123,12 @@ def _is_from_server(scope: Any) -> bool:
 
 class MeasuredAsgi(_MeasuredApp):
     def __init__(
-        self, app: Any, meter: LoadMeter, started: Callable[[], None], stopping: Step | None = None
+        self,
+        app: Any,
+        service: str,
+        meter: LoadMeter,
+        started: Callable[[], None],
+        stopping: Step | None = None,
     ) -> None:
         """Wrap an ASGI application.
 
@@ -123,7 +136,7 @@ class MeasuredAsgi(_MeasuredApp):
         callback runs before the application shuts down. If the server does not use the lifespan
         protocol, ``started`` runs before the first request, and ``stopping`` never runs.
         """
-        super().__init__(app, meter)
+        super().__init__(app, service, meter)
         self._started, self._stopping = started, stopping
         self._has_server = self._lacks_startup = False
 
@@ -144,7 +157,9 @@ class MeasuredAsgi(_MeasuredApp):
             self.start_without_lifespan()
         if scope["type"] != "http":
             await self._app(scope, receive, send)
-        elif scope["path"].endswith(PROBE_PATH):
+        elif scope["path"].endswith(PROBE_PATH) and is_probe_for(
+            self._service, dict(scope["headers"]).get(PROBE_HEADER.encode(), b"").decode("latin-1")
+        ):
             status, headers, text = readiness_response()
             raw = [(name.encode(), value.encode()) for name, value in headers]
             await send({"type": "http.response.start", "status": status.value, "headers": raw})

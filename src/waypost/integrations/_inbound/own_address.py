@@ -1,8 +1,8 @@
 """Finds the address at which an application is served, and verifies that it responds.
 
 Servers do not pass their port to the application, and a process may listen on several ports, such
-as a metrics port. Each port is therefore probed with a request that only Waypost's application
-wrapper responds to.
+as a metrics port or that of another application. Each port is therefore probed with a request that
+names the service, and that only the wrapper of that service's application responds to.
 """
 
 import os
@@ -18,9 +18,7 @@ from waypost._client.registration import EVERYWHERE
 
 PROBE_PATH: Final = "/.waypost-ready"
 PROBE_HEADER: Final = "x-waypost-ready"
-_PROBE: Final = (
-    f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
-)
+"""Marks the response to a probe. In a request, it names the service that must respond."""
 _PROBE_S: Final = 1.0
 """The timeout for one probe request.
 
@@ -45,13 +43,26 @@ class Listening(NamedTuple):
         return Listening("" if name[0] in EVERYWHERE else name[0], name[1], is_tls)
 
 
+def is_probe_for(service: str, requested: str | None) -> bool:
+    """Return True if a service's hook must respond to a probe, given its ``PROBE_HEADER``.
+
+    Otherwise, the hook passes the request on, because the application may have further hooks.
+    """
+    return not requested or requested == service
+
+
 class AddressSearch:
-    def __init__(self, port: int | None) -> None:
+    def __init__(self, port: int | None, service: str = "") -> None:
         """Prepare a search for the application's listening socket.
 
         If ``port`` is given, the search uses the socket on that port without sending an HTTP probe.
+        Without ``service``, any application with a hook matches.
         """
         self._port = port
+        self._probe = (
+            f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+            f"{PROBE_HEADER}: {service}\r\n\r\n"
+        ).encode()
         self._foreign_addresses: set[object] = set()
 
     def __call__(self) -> Listening | None:
@@ -72,8 +83,12 @@ class AddressSearch:
                 # Ignore the timeout, so that the next search probes this address again.
                 with suppress(TimeoutError):
                     for is_tls in (False, True):
-                        if _is_ours(name, is_tls):
+                        head = _send(self._probe, name, is_tls)
+                        if f"\n{PROBE_HEADER}:" in head:
                             return Listening.at(name, is_tls)
+                        # Some TLS servers respond to a plaintext request with 400.
+                        if head.startswith("http/") and head[9:12] != "400":
+                            break
                     self._foreign_addresses.add(name)
         return None
 
@@ -127,7 +142,9 @@ def _accepts(port: int) -> bool:
     return False
 
 
-def _is_ours(name: Any, is_tls: bool) -> bool:
+def _send(request: bytes, name: Any, is_tls: bool) -> str:
+    """Return the status line and headers of the response in lowercase, or "" if there is none."""
+    head = ""
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(name[0], name[0])
     try:
         with ExitStack() as stack:
@@ -137,13 +154,14 @@ def _is_ours(name: Any, is_tls: bool) -> bool:
                 # Skip certificate verification, because this probe connects to the current process.
                 context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
                 connection = stack.enter_context(context.wrap_socket(connection))
-            connection.sendall(_PROBE)
+            connection.sendall(request)
             lines = stack.enter_context(connection.makefile("rb"))
             while line := lines.readline(4_096).strip():
-                if line.lower().startswith(PROBE_HEADER.encode()):
-                    return True
+                head += line.decode("latin-1").lower() + "\n"
+                if not head.startswith("http/"):  # Another protocol may never send an empty line.
+                    break
     except TimeoutError:
         raise
     except OSError:
         pass
-    return False
+    return head

@@ -7,7 +7,7 @@ from sanic import HTTPResponse
 from waypost.balance.outcome import outcome_of_status
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.load_meter import MeasuredRequest
-from waypost.integrations._inbound.own_address import PROBE_PATH
+from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH, is_probe_for
 from waypost.integrations._inbound.readiness import readiness_response
 
 _ROUTE_NAME: Final = "waypost_ready"
@@ -42,10 +42,17 @@ def hook_sanic(app: Any, server: AsyncServer) -> dict[str, Any]:
             measured.outcome = outcome_of_status(response.status)
             measured.note_chunk()  # The handler may stream the body.
 
+    def respond_to_probe(request: Any) -> HTTPResponse | None:
+        requested = request.headers.get(PROBE_HEADER)
+        if request.path != PROBE_PATH or not is_probe_for(server.registration.name, requested):
+            return None
+        status, headers, body = readiness_response()
+        return HTTPResponse(body, status.value, dict(headers))
+
     app.on_response(responding)
+    app.on_request(respond_to_probe, priority=_FIRST)
     if not any(route.name.endswith(_ROUTE_NAME) for route in app.router.routes):
-        app.add_route(_respond_to_probe, PROBE_PATH, name=_ROUTE_NAME)
-        app.on_request(_respond_to_probe, priority=_FIRST)
+        app.add_route(_reject_probe, PROBE_PATH, name=_ROUTE_NAME)
     app.register_listener(started, "after_server_start", priority=_LAST)
     app.register_listener(stopping, "before_server_stop", priority=_LAST)
     base = app.__class__
@@ -67,8 +74,6 @@ def hook_sanic(app: Any, server: AsyncServer) -> dict[str, Any]:
     return {"handle_request": handle_request, "serve": staticmethod(base.serve)}
 
 
-def _respond_to_probe(request: Any) -> HTTPResponse | None:
-    if request.path != PROBE_PATH:
-        return None
-    status, headers, body = readiness_response()
-    return HTTPResponse(body, status.value, dict(headers))
+def _reject_probe(_: Any) -> HTTPResponse:
+    """Handle a probe for another service, to which no middleware has responded."""
+    return HTTPResponse(status=404)

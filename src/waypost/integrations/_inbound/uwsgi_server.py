@@ -44,7 +44,7 @@ def register_uwsgi(uwsgi: Any, registration: ServerRegistration, port: int | Non
             any other exception, uWSGI would keep running and respond to each request with 500.
     """
     _check_configuration(uwsgi, port)
-    search = _address_search(uwsgi, port)
+    search = _address_search(uwsgi, port, registration.name)
     registration.details.setdefault("grace", _GRACE_S)
 
     def start() -> None:
@@ -114,7 +114,7 @@ def _hangup_means_reload(uwsgi: Any) -> bool:
     return bool(uwsgi.masterpid()) and not may_stop
 
 
-def _address_search(uwsgi: Any, port: int | None) -> Callable[[], Listening | None]:
+def _address_search(uwsgi: Any, port: int | None, service: str) -> Callable[[], Listening | None]:
     """Return a function that finds the address of the server, or of the proxy in front of it."""
     for option in _HTTP_ROUTERS:
         for value in _values(uwsgi, option):
@@ -126,7 +126,7 @@ def _address_search(uwsgi: Any, port: int | None) -> Callable[[], Listening | No
                 found = Listening.at((host.strip("[]"), int(number)), option == "https")
                 return lambda: found
     if port is None or _values(uwsgi, *_HTTP_SOCKETS):
-        return AddressSearch(port)
+        return AddressSearch(port, service)
     return lambda: Listening("", port)
 
 
