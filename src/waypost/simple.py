@@ -514,7 +514,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
         self._has_sent = False
         options = self._options.copy()
-        extensions = options.get("extensions") or {}
+        extensions: Mapping[str, Any] = options.get("extensions") or {}
         trace = partial(self._trace, extensions.get("trace"))
         options["extensions"] = {**extensions, "trace": trace}
         return client.request(self._method, url, **options)

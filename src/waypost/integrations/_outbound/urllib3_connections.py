@@ -24,7 +24,7 @@ from waypost.integrations._outbound.sync_call import (
     wait,
 )
 
-connecting: Final = ContextVar("waypost_connecting", default=(0, inf))
+connecting: Final = ContextVar[tuple[int, float]]("waypost_connecting", default=(0, inf))
 """The id of the current call, and the time limit for its connection, including the TLS handshake.
 
 urllib3's connect timeout also applies while the request body is sent, so it cannot be shortened.
