@@ -27,7 +27,9 @@ EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
 """The base install must work beside these, without replacing them or their dependencies."""
 PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
-TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk")
+TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk", "gevent", "h2")
+NEEDS_FRAMEWORKS = "tests/integrations/test_asgi_hook.py"
+"""These tests import web frameworks, which would upgrade the packages under test."""
 
 
 class Stage(NamedTuple):
@@ -60,13 +62,14 @@ STAGES = (
             "server/pki",
             "server/registry/test_history.py",
         ),
-        keywords="not polcy",  # that case expects the wording of a newer click
+        # The first case expects the wording of a newer click, and the second needs the MCP SDK.
+        keywords="not polcy and not hook_admits_own_hosts",
         sync_backend="zookeeper",
     ),
     Stage(
         extras=("kubernetes", "mcp"),
-        tests=("system/deploy/test_agents.py",),
-        keywords="stays_with_its_replica",
+        tests=("integrations/test_mcp.py", "system/deploy/test_agents.py"),
+        keywords="hook_admits_own_hosts or stays_with_its_replica",
         sync_backend="kubernetes",
     ),
 )
@@ -146,7 +149,8 @@ def check_floors(python: Path, wheel: Path) -> None:
         run(python, "-c", f"import waypost._server.sync.backends.{stage.sync_backend}")
         # Old releases use APIs that Python has deprecated since.
         options = ("-W", "ignore::DeprecationWarning", "-k", stage.keywords)
-        run(python, *PYTEST, *options, *(f"tests/{path}" for path in stage.tests))
+        paths = (f"tests/{path}" for path in stage.tests)
+        run(python, *PYTEST, *options, "--ignore", NEEDS_FRAMEWORKS, *paths)
 
 
 def main(directory: Path) -> None:
