@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import ssl
+import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -212,3 +213,10 @@ async def test_relaying_attacker_cannot_read_the_token_or_replay_the_handshake(
         assert token.encode() not in received
     finally:
         await node.stop()
+
+
+async def test_broken_cryptography_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "waypost._protocol.verify_node", None)
+
+    with pytest.raises(Unavailable, match="Reinstall the cryptography package"):
+        await connect(1)

@@ -38,7 +38,12 @@ async def connect_to_node(
         await connect_to_any(protocol, addresses, port)
         return
     # Import this module lazily, because it takes longer to load than the rest of the client.
-    from waypost._protocol.verify_node import check_node
+    try:
+        from waypost._protocol.verify_node import check_node
+    except ImportError as error:
+        raise Unavailable(
+            f"Cannot verify the node's certificate ({error}). Reinstall the cryptography package."
+        ) from error
 
     try:
         transport = await connect_to_any(
