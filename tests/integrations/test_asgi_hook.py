@@ -120,8 +120,10 @@ def test_wsgi_application_or_factory_is_refused(app: object) -> None:
         waypost.asgi.registered(app, "orders")
 
 
-@pytest.mark.parametrize("app", [FastAPI(), FastAPI().__call__])
-def test_wsgi_hook_refuses_an_asgi_application(app: object) -> None:
+@pytest.mark.parametrize(
+    "app", [FastAPI(), FastAPI().__call__, web.Application(), lambda: flask.Flask("orders")]
+)
+def test_wsgi_hook_refuses_other_applications_and_factories(app: object) -> None:
     with pytest.raises(TypeError, match="not a WSGI application"):
         waypost.wsgi.registered(app, "orders")
 

@@ -9,13 +9,12 @@ import inspect
 import os
 import sys
 import types
-from contextlib import suppress
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost.integrations._inbound import first_request
 from waypost.integrations._inbound.async_server import AsyncServer
 from waypost.integrations._inbound.mcp_server import OpenWork, OwnHosts
-from waypost.integrations._inbound.measured_apps import MeasuredAsgi
+from waypost.integrations._inbound.measured_apps import MeasuredAsgi, is_callable_with
 from waypost.integrations._inbound.server_registration import HOST_VARIABLE
 from waypost.integrations._options import HookOptions
 
@@ -45,7 +44,11 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
     server = AsyncServer(name, options)
-    _check_signature(app)
+    if not is_callable_with(app, "scope", "receive", "send"):
+        raise TypeError(
+            f"{app!r} is not an ASGI application. Pass the application itself instead of its "
+            "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
+        )
     server.stop_signal.hold_hypercorn()
 
     def started_by_daphne() -> None:
@@ -89,17 +92,6 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         members |= hook_sanic(app, server)
     _override(app, members)
     return app
-
-
-def _check_signature(app: Any) -> None:
-    try:
-        with suppress(ValueError):  # A compiled function may have no signature.
-            inspect.signature(app).bind("scope", "receive", "send")
-    except TypeError:
-        raise TypeError(
-            f"{app!r} is not an ASGI application. Pass the application itself instead of its "
-            "factory, or use waypost.wsgi.registered or waypost.aiohttp.registered."
-        ) from None
 
 
 def _override(app: Any, members: dict[str, Any]) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 from waypost._client.forks import running_uwsgi
 from waypost.integrations import gunicorn
 from waypost.integrations._inbound.load_meter import LoadMeter
-from waypost.integrations._inbound.measured_apps import MeasuredWsgi
+from waypost.integrations._inbound.measured_apps import MeasuredWsgi, is_callable_with
 from waypost.integrations._inbound.own_address import AddressSearch
 from waypost.integrations._inbound.server_registration import (
     ServerRegistration,
@@ -70,10 +70,15 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         Invalid: The service name is malformed, ``drain`` or ``linger`` is negative, or the process
             uses eventlet.
         SystemExit: uWSGI has a configuration that cannot work. The message names the fix.
-        TypeError: ``app`` is an ASGI application, or an option is unknown.
+        TypeError: ``app`` is not a WSGI application, or an option is unknown.
     """
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
         raise TypeError(f"{app!r} is not a WSGI application. Use waypost.asgi.registered.")
+    if not is_callable_with(app, "environ", "start_response"):
+        raise TypeError(
+            f"{app!r} is not a WSGI application. Pass the application itself instead of its "
+            "factory, or run its server under 'waypost register'."
+        )
     if name in registered_by_master:
         return app
     if (arbiter := _preloading_gunicorn()) is not None:

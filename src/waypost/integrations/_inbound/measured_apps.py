@@ -5,6 +5,7 @@ port.
 """
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
@@ -27,6 +28,18 @@ Step = Callable[[], Awaitable[None]]
 
 _WSGI_PROBE_HEADER = "HTTP_" + PROBE_HEADER.upper().replace("-", "_")
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
+
+
+def is_callable_with(app: Any, *arguments: str) -> bool:
+    """Return False if the signature of ``app`` rules out that number of positional arguments."""
+    try:
+        # A decorator may change the signature, as Werkzeug's Request.application does.
+        inspect.signature(app, follow_wrapped=False).bind(*arguments)
+    except ValueError:  # A compiled function may have no signature.
+        return True
+    except TypeError:
+        return False
+    return True
 
 
 class AppWrapper:
