@@ -86,7 +86,7 @@ class AsyncServer:
         self.registration.stop(drain=True)
         if self.has_open_work is not None:
             finish_requests(self.has_open_work)
-        elif self.cancels_requests or is_hypercorn():
+        elif self.cancels_requests or self.stop_signal.is_fatal or is_hypercorn():
             finish_requests(lambda: self.meter.has_requests)
 
 

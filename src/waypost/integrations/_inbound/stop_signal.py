@@ -29,11 +29,14 @@ class StopSignal:
     """Intercepts SIGTERM, runs ``drain`` on another thread, and then forwards the signal.
 
     A second SIGTERM is forwarded immediately.
+
+    Attributes:
+        is_fatal: Whether the server has no handler, so that the forwarded signal kills it at once.
     """
 
     def __init__(self, drain: Callable[[], None]) -> None:
         self._drain = drain
-        self._has_begun = self._is_drained = self._is_polled = False
+        self._has_begun = self._is_drained = self._is_polled = self.is_fatal = False
         self._installed: object = None
 
     @property
@@ -49,6 +52,7 @@ class StopSignal:
             return
         theirs = signal.getsignal(signal.SIGTERM)
         name, owner = getattr(theirs, "__name__", ""), os.getpid()
+        self.is_fatal = theirs == signal.SIG_DFL
         gevents = c_handler(signal.SIGTERM) if "gevent" in sys.modules else 0
 
         def on_signal(number: int, frame: FrameType | None) -> None:

@@ -17,7 +17,7 @@ async def authenticate(request: web.Request, handler: Handler) -> web.StreamResp
 
 async def respond(request: web.Request) -> web.Response:
     status = status_for(await request.read())
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(float(request.query.get("takes", 0.01)))
     return web.Response(text=str(os.getpid()), status=status)
 
 
