@@ -7,6 +7,8 @@ own machine, that address is loopback, so the node names the machine's public ho
 import logging
 import socket
 from contextlib import suppress
+from ipaddress import IPv6Address
+from pathlib import Path
 from typing import Final
 
 from waypost._client.connection import Connection
@@ -21,10 +23,34 @@ It replaces a public host that is a name, because a lookup would block the clien
 """
 _CONNECT_S: Final = 0.1
 """The timeout for a connection to this machine, which the kernel accepts or refuses immediately."""
+_IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
+"""Linux lists each address here, followed by its interface, prefix length, scope and flags."""
+_UNSTABLE: Final = 0x61
+"""The flags of a temporary, deprecated or tentative address, from linux/if_addr.h."""
 
 
 def default_host(connection: Connection, port: int) -> str:
     """Return the host at which consumers can reach a port of this machine."""
+    host = _host_for_registry(connection, port)
+    # An asyncio server on "::", such as uvicorn, accepts no IPv4 connections.
+    if is_ip_address(host) and _accepts("::1", port) and not _accepts(host, port):
+        return next((each for each in _global_ipv6_addresses() if _accepts(each, port)), host)
+    return host
+
+
+def _global_ipv6_addresses() -> list[str]:
+    try:
+        rows = [line.split() for line in _IPV6_ADDRESSES.read_text().splitlines()]
+    except OSError:
+        return []
+    return [
+        str(IPv6Address(int(address, 16)))
+        for address, _, _, scope, flags, _ in rows
+        if scope == "00" and not int(flags, 16) & _UNSTABLE
+    ]
+
+
+def _host_for_registry(connection: Connection, port: int) -> str:
     local, public = connection.local_host, connection.welcome.public_host
     if not public or local not in ("127.0.0.1", "::1"):
         return local

@@ -60,7 +60,10 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         # With reuse_port, the master has no sockets, so fall back to the configured addresses.
         names = [each.getsockname() for each in server.LISTENERS] or server.cfg.address
         places = [Listening.at(each, bool(server.cfg.is_ssl)) for each in names]
-        found = next((each for each in places if each.port), places[0])
+        found = min(
+            places,
+            key=lambda each: (each.port != options.get("port"), not each.port, each.is_private),
+        )
         if not (port := options.get("port", found.port)):
             raise Invalid(
                 "Gunicorn is not listening on a TCP port. Pass the port of its proxy with port=.",

@@ -44,8 +44,9 @@ async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
         COMMANDS["daphne"],
         "hypercorn main:app --bind 127.0.0.1:8000 --graceful-timeout 0",
         "gunicorn main:app -c /dev/null --bind 127.0.0.1:8000 -k asgi",
+        "python -m shop.with_app_runner",
     ],
-    ids=["daphne", "hypercorn", "gunicorn"],
+    ids=["daphne", "hypercorn", "gunicorn", "no handler"],
 )
 async def test_running_request_finishes_before_the_server_stops(command: str) -> None:
     async with (
@@ -84,3 +85,8 @@ async def test_instance_is_critical_only_while_all_event_loops_are_blocked() -> 
             await until(lambda: [each.health for each in there.records] == ["critical"])
             recovering.unlink()
             await until(lambda: there.serving)
+
+
+async def test_gunicorn_registers_the_socket_that_other_machines_can_reach() -> None:
+    async with fleet("gunicorn shop.wsgi:app -b 127.0.0.1:0 -b 0.0.0.0:8000", 1) as there:
+        assert there.serving == there.ports

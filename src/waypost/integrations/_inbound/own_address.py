@@ -13,8 +13,10 @@ import stat
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 from waypost._client.registration import EVERYWHERE
+from waypost._protocol.ip import is_loopback
 
 PROBE_PATH: Final = "/.waypost-ready"
 PROBE_HEADER: Final = "x-waypost-ready"
@@ -35,6 +37,11 @@ class Listening(NamedTuple):
     """The bound port, or 0 for a Unix socket."""
     is_tls: bool = False
 
+    @property
+    def is_private(self) -> bool:
+        """Whether the socket is out of the reach of other machines."""
+        return not self.port or is_loopback(self.host)
+
     @staticmethod
     def at(name: Any, is_tls: bool = False) -> "Listening":
         """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
@@ -48,7 +55,7 @@ def is_probe_for(service: str, requested: str | None) -> bool:
 
     Otherwise, the hook passes the request on, because the application may have further hooks.
     """
-    return not requested or requested == service
+    return not requested or requested == quote(service)
 
 
 class AddressSearch:
@@ -61,7 +68,7 @@ class AddressSearch:
         self._port = port
         self._probe = (
             f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
-            f"{PROBE_HEADER}: {service}\r\n\r\n"
+            f"{PROBE_HEADER}: {quote(service)}\r\n\r\n"
         ).encode()
         self._foreign_addresses: set[object] = set()
 
@@ -73,7 +80,10 @@ class AddressSearch:
         if not _DESCRIPTORS.is_dir():
             return Listening("", self._port) if self._port and _accepts(self._port) else None
         # Sort the addresses so that all workers choose the same address.
-        names = sorted(_listening_sockets().values(), key=str)
+        names = sorted(
+            _listening_sockets().values(),
+            key=lambda name: (Listening.at(name).is_private, str(name)),
+        )
         for found in map(Listening.at, names):
             if self._port is not None and found.port in (self._port, 0):
                 return found
