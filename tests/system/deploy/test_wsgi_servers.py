@@ -123,6 +123,7 @@ async def test_factory_that_is_called_repeatedly_has_one_instance_per_name() -> 
         await until(lambda: there.client.service("billing").instances)
         await there.stop(there.ports[0])
 
+        assert there.log.count("INFO:waypost.integrations:Waypost registered") == 2
         for watch in (orders, billing):
             seen = [await anext(watch) for _ in range(3)]
             assert [change.kind for change in seen] == ["up", "changed", "down"]

@@ -312,12 +312,7 @@ class ServerRegistration:
             return
         self._is_announced = True
         address = join_host_port(instance.host, instance.port)
-        line = f"Waypost registered {instance.service}/{instance.id} at {address}."
-        # Most servers configure only their own loggers, and Python then hides INFO records.
-        if log.hasHandlers():
-            log.info(line)
-        elif sys.stderr is not None:
-            sys.stderr.write(f"{line}\n")
+        _log_visibly(f"Waypost registered {instance.service}/{instance.id} at {address}.")
 
     def _report_health(self, registry: Registry, workers: SoleWorker) -> None:
         why = "the provider's event loop is blocked" if self._is_blocked else self.why_unable()
@@ -384,6 +379,21 @@ class ServerRegistration:
             log.warning(
                 "Could not drain %s. %s", self.name, str(error) or "The registry did not respond."
             )
+
+
+def _log_visibly(line: str) -> None:
+    """Log a line at INFO level, even if Python's default configuration would hide it.
+
+    Most servers configure only their own loggers. Waitress adds a root handler, but sets no level.
+    """
+    has_level = log.level or logging.getLogger("waypost").level
+    is_default = not has_level and logging.root.level == logging.WARNING
+    if not (is_default or log.isEnabledFor(logging.INFO)):
+        return
+    if log.hasHandlers():
+        log.handle(log.makeRecord(log.name, logging.INFO, __file__, 0, line, (), None))
+    elif sys.stderr is not None:
+        sys.stderr.write(f"{line}\n")
 
 
 def stop_all(registrations: Iterable[ServerRegistration], *, drain: bool) -> None:
