@@ -123,3 +123,16 @@ async def test_stub_for_urllib3s_connections_is_used(monkeypatch: pytest.MonkeyP
     async with replicas() as there:
         with waypost.urllib3.PoolManager(there.balancer()) as manager, pytest.raises(LookupError):
             await asyncio.to_thread(manager.request, "GET", "http://orders/")
+
+
+@pytest.mark.parametrize("name", ["httpx", "httpx2"])
+async def test_httpx_calls_by_name_on_trio(name: str) -> None:
+    trio, library = pytest.importorskip("trio"), pytest.importorskip(name)
+
+    async def get(balancer: waypost.Balancer) -> int:
+        transport = getattr(waypost, name).AsyncTransport(balancer)
+        async with library.AsyncClient(transport=transport) as client:
+            return (await client.get("http://orders/")).status_code
+
+    async with replicas("500", "events", dead=1) as there:
+        assert await asyncio.to_thread(trio.run, get, there.balancer()) == 200

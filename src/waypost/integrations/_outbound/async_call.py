@@ -7,6 +7,7 @@ from time import monotonic
 from typing import Any, TypeVar, cast
 
 from waypost.balance import Endpoint
+from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 from waypost.integrations._outbound.hedged_call import LOOK_S, READ_SHARE, HedgedCall
 from waypost.integrations._outbound.route import HEDGE_S_MIN
@@ -18,7 +19,7 @@ class AsyncCall(HedgedCall[_R]):
     """A load-balanced call for asyncio client libraries.
 
     The original request and its retries run in the calling task. A hedged request runs concurrently
-    in a separate task.
+    in a separate task. On Trio, calls are retried but not hedged.
     """
 
     _hedge: "asyncio.Task[_R] | None" = None
@@ -32,8 +33,8 @@ class AsyncCall(HedgedCall[_R]):
 
     async def run(self) -> _R:
         timer, check = None, self._check
-        if self.may_hedge:
-            timer, loop = self.route.timer, asyncio.get_running_loop()
+        if self.may_hedge and (loop := any_loop.asyncio_loop()) is not None:
+            timer = self.route.timer
             if timer is None or timer.loop is not loop:
                 timer = self.route.timer = HedgeTimer(loop)
             self._timer = timer

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, Final
 
 from waypost._client.host_names import is_ip_address
+from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.balanced_call import CONNECT_S, shorter
 from waypost.integrations._outbound.httpcore_waits import Sliced
 from waypost.integrations._outbound.reuse import reuse_of
@@ -119,9 +120,10 @@ class _ResolvingBackend:
         return getattr(self._backend, name)
 
     async def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
+        if (loop := any_loop.asyncio_loop()) is None:
+            return await self._backend.connect_tcp(host, port, **options)
         try:
             async with asyncio.timeout(lookup_limit_s.get()):
-                loop = asyncio.get_running_loop()
                 found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except TimeoutError as error:
             raise self._core.ConnectTimeout(f"The lookup of {host} timed out.") from error

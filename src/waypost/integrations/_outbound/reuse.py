@@ -9,12 +9,13 @@ instance has kept one open. If an instance closes a watched connection, or loses
 follows any chunked response, its connections are closed after such responses.
 """
 
-import asyncio
 import time
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from time import monotonic
 from typing import Final
+
+from waypost.integrations._outbound import any_loop
 
 WATCH_S: Final = 0.05
 """How long a connection must stay open after a stream to show that reuse is safe.
@@ -59,7 +60,7 @@ class Reuse:
     async def allows_async(self, content_type: str, is_closed: Callable[[], object]) -> bool:
         """Decide like ``allows``, but without blocking the event loop."""
         for pause_s in self._watch(content_type, is_closed):
-            await asyncio.sleep(pause_s)
+            await any_loop.sleep(pause_s)
         return not self.is_distrusted
 
     def _watch(self, content_type: str, is_closed: Callable[[], object]) -> Iterator[float]:

@@ -8,7 +8,6 @@
   such URLs, and nginx writes them in its redirects.
 """
 
-import asyncio
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
@@ -19,6 +18,7 @@ from typing import Final
 
 from waypost._client.core import ClientCore
 from waypost._client.thread import client_loop_of
+from waypost.integrations._outbound import any_loop
 from waypost.integrations._outbound.route import LOOKUP_LASTS_S, Route, is_machine
 
 SUFFIX: Final = ".waypost"
@@ -75,7 +75,7 @@ class ServiceNames(ABC):
     ) -> Route | None:
         """Return the route for a URL like ``find``, but without blocking the event loop."""
         found = self._find_cached(host, port, scheme)
-        return await asyncio.to_thread(found) if callable(found) else found
+        return await any_loop.to_thread(found) if callable(found) else found
 
     def _find_cached(
         self, host: str, port: int | None, scheme: str

@@ -1,0 +1,34 @@
+"""Waiting that works on asyncio and on Trio, which httpx also supports.
+
+AnyIO is a dependency of httpx, and is imported only outside asyncio.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+_T = TypeVar("_T")
+
+
+def asyncio_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the running asyncio event loop, or None on Trio."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+async def sleep(seconds: float) -> None:
+    if asyncio_loop() is not None:
+        return await asyncio.sleep(seconds)
+    import anyio
+
+    return await anyio.sleep(seconds)
+
+
+async def to_thread(function: Callable[[], _T]) -> _T:
+    if asyncio_loop() is not None:
+        return await asyncio.to_thread(function)
+    import anyio.to_thread
+
+    return await anyio.to_thread.run_sync(function)
