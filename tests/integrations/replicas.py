@@ -109,6 +109,13 @@ async def replicas(
     try:
         yield made
     finally:
+        # asyncio leaks a connection that it has just accepted if the server closes before the
+        # handler starts, which takes a few iterations of the loop.
+        for each in sockets[:count]:
+            if each.fileno() >= 0:
+                asyncio.get_running_loop().remove_reader(each)
+        for _ in range(5):
+            await asyncio.sleep(0)
         for each in (*servers, *sockets):
             each.close()
         for task in made.connections:
