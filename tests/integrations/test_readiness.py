@@ -17,6 +17,7 @@ from tests.integrations.replicas import until
 from tests.server.cluster.nodes import scenario
 from tests.system.security.secured import administer, allow, connection_string_for
 from waypost._client import own_host
+from waypost._client.connection import Connection
 from waypost._protocol.identities import Grants
 from waypost._server.app import _public_host
 from waypost.integrations._inbound import server_registration
@@ -119,6 +120,18 @@ async def test_provider_beside_a_node_registers_a_host_that_it_listens_on(
 
     assert registration.instance.host == registered
     assert ("other machines cannot reach it" in caplog.text) == (registered == "127.0.0.1")
+
+
+async def test_loopback_address_in_a_remote_registry_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Connection, "local_host", "192.0.2.1")
+    async with scenario(tmp_path) as world:
+        await world.start("a", must_be_secured=False)
+        async with waypost.connect(world.up["a"].native_address, cache_dir=None) as client:
+            await client.register("orders", host="127.0.0.1", port=8000)
+
+            await until(lambda: "other machines cannot reach it" in caplog.text)
 
 
 def test_public_address_is_used_on_a_system_with_one_loopback_address(

@@ -4,9 +4,10 @@ The local address of the connection to the registry is normally reachable by con
 own machine, that address is loopback, so the node names the machine's public host instead.
 """
 
+import _socket
 import logging
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
 from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final
@@ -57,17 +58,26 @@ def _host_for_registry(connection: Connection, port: int) -> str:
     other = public if is_ip_address(public) else _OTHER_LOOPBACK
     if _may_be_local(public) and (not _accepts(local, port) or _accepts(other, port)):
         return public
-    log.warning(
-        "Port %d is registered at the loopback address %s, so other machines cannot reach it. "
-        "Listen on an address that they can reach, and pass it as the host.",
-        port,
-        local,
-    )
+    warn_about_loopback(local, port)
     return local
 
 
+def warn_about_loopback(host: str, port: int) -> None:
+    """Log that an instance is out of the reach of the other machines that use its registry."""
+    log.warning(
+        "Port %d is registered at the loopback address %s, so other machines cannot reach it. "
+        "Listen on 0.0.0.0, or on an address that they can reach and pass it as the host.",
+        port,
+        host,
+    )
+
+
 def _accepts(host: str, port: int) -> bool:
-    with suppress(OSError), socket.create_connection((host, port), _CONNECT_S):
+    # Gevent's sockets would resolve the address on a thread pool, which can crash at exit.
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with suppress(OSError), closing(_socket.socket(family)) as probe:
+        probe.settimeout(_CONNECT_S)
+        probe.connect((host, port))
         return True
     return False
 

@@ -24,13 +24,14 @@ from waypost._client.desired_state import (
     error_of,
 )
 from waypost._client.live_views import LiveViews
-from waypost._client.own_host import default_host
+from waypost._client.own_host import default_host, warn_about_loopback
 from waypost._client.request_sender import RequestSender
 from waypost._client.thread import ClientLoop
 from waypost._client.write_sender import WriteSender, Written
 from waypost._protocol import wire
 from waypost._protocol.commands import Refused
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.ip import is_loopback
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 
@@ -224,7 +225,11 @@ class ClientSession:
     async def _verify(self, desired: DesiredInstance) -> None:
         while desired.state == "pending":
             await self._changed.wait()
-        instance = desired.instance
+        instance, connection = desired.instance, self._connection
+        # A node on another machine cannot test a loopback address.
+        if connection and is_loopback(instance.host) and not is_loopback(connection.local_host):
+            warn_about_loopback(instance.host, instance.port)
+            return
         body = wire.encode(wire.Verify(instance.service, instance.id))
         verified = wire.Verified(False, "not checked", "")
         for after_s in VERIFY_AFTER_S:
