@@ -15,7 +15,7 @@ import pytest
 import waypost
 from tests.integrations.callers import caller
 from tests.integrations.replicas import certified, until
-from tests.system.deploy.fleet import COMMANDS, FILES, PROGRAMS, fleet
+from tests.system.deploy.fleet import COMMANDS, FILES, PROGRAMS, START_TIMEOUT_S, empty_fleet, fleet
 from tests.system.deploy.trials import restarts_and_faults, traffic
 
 UNIT = FILES["orders.service"].replace("/srv/orders/.venv/bin", str(PROGRAMS))
@@ -104,21 +104,24 @@ async def test_the_instance_outlives_workers_that_are_killed() -> None:
 async def test_django_is_found_by_tls_on_any_port_beside_another(tmp_path: Path) -> None:
     ca, own = certified("orders", tmp_path)
     async with (
-        fleet(f"uvicorn shop.site:app --port 0 --ssl-certfile {own}", 1) as there,
+        empty_fleet(f"uvicorn shop.site:app --port 0 --ssl-certfile {own}", 1) as there,
         caller("aiohttp", waypost.Balancer(there.client), ca=str(ca)) as call,
     ):
+        there.spawn(there.ports[0])
+        await until(lambda: there.serving, START_TIMEOUT_S)
         assert await call("GET", "https://orders/") == (200, "django")
         assert there.records[0].instance.meta == {"scheme": "https"}
 
 
 @pytest.mark.parametrize("server", ["granian", "gunicorn"])
 async def test_a_consumer_knows_of_a_failing_instance_that_it_never_called(server: str) -> None:
-    async with fleet(COMMANDS[server], 1) as there, caller("aiohttp") as call:
-        (port,), (endpoint,) = there.ports, there.client.service("orders")._pool.endpoints
-        (there.folder / f"failing-{port}").touch()
+    async with fleet(COMMANDS[server], 2) as there, caller("aiohttp") as call:
+        endpoint, _ = there.client.service("orders")._pool.endpoints
+        (there.folder / f"failing-{endpoint.instance.port}").touch()
         async with asyncio.timeout(20):
             while endpoint.load_weight > 0.1:
-                await call("GET", f"http://127.0.0.1:{port}/")
+                for port in there.ports:  # Failures count only if another instance succeeds.
+                    await call("GET", f"http://127.0.0.1:{port}/")
 
 
 async def test_a_model_server_with_a_queue_is_lighter() -> None:

@@ -44,7 +44,8 @@ def not_implemented(*_: object) -> NoReturn:
 
 
 def imitate_windows() -> None:
-    sys.modules.update(dict.fromkeys(UNIX_MODULES))
+    # httpcore imports Trio if it is installed, and Trio would choose its Unix implementation.
+    sys.modules.update(dict.fromkeys([*UNIX_MODULES, "trio"]))
     socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)
     for module, names in UNIX_NAMES.items():
         for name in names:
