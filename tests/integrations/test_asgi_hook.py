@@ -140,3 +140,21 @@ def test_aiohttp_client_does_not_import_the_server() -> None:
     code = "import sys, waypost; waypost.aiohttp; assert 'aiohttp.web' not in sys.modules"
 
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_hook_on_a_mounted_application_warns() -> None:
+    program = """
+import uvicorn, waypost
+from starlette.applications import Starlette
+from waypost.integrations._inbound import first_request
+first_request.SEARCH_S = 0
+outer = Starlette()
+outer.mount("/api", waypost.asgi.registered(Starlette(), "orders"))
+uvicorn.run(outer, port=0, log_level="error")
+"""
+    command = [sys.executable, "-c", program]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            assert "not a mounted one" in server.stderr.readline()
+        finally:
+            server.kill()

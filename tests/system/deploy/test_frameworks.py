@@ -22,14 +22,16 @@ SERVERS = {
 
 @pytest.mark.parametrize("server", SERVERS)
 async def test_server_is_ready_reports_load_and_is_drained(server: str) -> None:
-    async with fleet(SERVERS[server], 1) as there, caller("aiohttp") as call:
-        (port,), (endpoint,) = there.ports, there.client.service("orders")._pool.endpoints
+    async with fleet(SERVERS[server], 2) as there, caller("aiohttp") as call:
+        endpoint, _ = there.client.service("orders")._pool.endpoints
+        port = endpoint.instance.port
         url = f"http://127.0.0.1:{port}/"
         while (status := (await call("GET", f"{url}.waypost-ready")).status) != 200:
             assert status == 503
         (there.folder / f"failing-{port}").touch()
         while endpoint.load_weight == 1:
-            await call("GET", url)
+            for each in there.ports:  # Failures count only if another instance succeeds.
+                await call("GET", f"http://127.0.0.1:{each}/")
             await asyncio.sleep(0.02)
 
         async with there.client.watch("orders") as watch:

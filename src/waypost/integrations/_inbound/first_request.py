@@ -1,9 +1,11 @@
 """Sends a first request to an ASGI server that runs without the lifespan protocol.
 
 Such a server does not call the application until a request arrives, and no consumer sends a request
-until the server is registered.
+until the server is registered. If the server responds without calling the application, the hook is
+probably on a mounted application, and this module logs a warning.
 """
 
+import logging
 import os
 import sys
 import threading
@@ -14,6 +16,10 @@ from waypost._client.os_threads import Flag, start_thread
 from waypost.integrations._inbound.own_address import AddressSearch
 from waypost.integrations._inbound.server_registration import LOOK_S, SEARCH_S
 
+log = logging.getLogger("waypost.integrations")
+
+_LIFESPAN_MODULES: Final = ("uvicorn.lifespan.on", "hypercorn.asyncio.run")
+"""The servers that send lifespan events, and are probed only if none arrives for a long time."""
 _SERVER_MODULES: Final = ("uvicorn.lifespan.off", "granian.server", "gunicorn.workers.gasgi")
 """A process that has imported none of these modules, such as a test, is never probed."""
 
@@ -54,6 +60,15 @@ def _stop() -> None:
 def _probe() -> None:
     # Keep probing after a response, because another worker may have sent that response.
     search, slows_s = AddressSearch(None), monotonic() + SEARCH_S
+    has_warned = False
     while not _stopping.wait(LOOK_S if monotonic() < slows_s else 1.0):
-        if any(name in sys.modules for name in _SERVER_MODULES):
-            search()
+        is_late = monotonic() > slows_s
+        modules = _SERVER_MODULES + _LIFESPAN_MODULES if is_late else _SERVER_MODULES
+        if not any(name in sys.modules for name in modules):
+            continue
+        if search() is None and is_late and search.has_foreign_responses and not has_warned:
+            has_warned = True
+            log.warning(
+                "The application is not registered, because the server has not called it. Pass "
+                "waypost.asgi.registered the application that the server runs, not a mounted one."
+            )

@@ -72,6 +72,11 @@ class AddressSearch:
         ).encode()
         self._foreign_addresses: set[object] = set()
 
+    @property
+    def has_foreign_responses(self) -> bool:
+        """Whether a probe has been answered by something other than the hook."""
+        return bool(self._foreign_addresses)
+
     def __call__(self) -> Listening | None:
         """Return the application's address, or None if the application is not serving yet.
 
