@@ -89,12 +89,12 @@ async def _check_restarts(row: Row, fleet: Fleet) -> None:
         async with traffic(fleet, row.clients, CALLS_PER_S) as calls:
             for port in fleet.ports * ROLLING_RESTARTS:
                 await _wait_for_request(fleet, port)
-                await _stop(fleet, port)
+                await _stop(row, fleet, port)
                 await fleet.start(port)
             await _wait_for_request(fleet, fleet.ports[-1])
         assert calls.failed == {"GET": [], "POST": []}, calls.failed
         assert not fleet.posted_twice(), f"These POSTs ran twice: {fleet.posted_twice()}"
-        await asyncio.gather(*(_stop(fleet, port) for port in fleet.ports))
+        await asyncio.gather(*(_stop(row, fleet, port) for port in fleet.ports))
         await until(lambda: all(states[-1] == "down" for states in history.values()))
 
     # The broker holds the tasks for a Celery worker, so the worker has no traffic to drain.
@@ -143,11 +143,12 @@ async def _wait_for_request(fleet: Fleet, port: int) -> None:
     await until(marker.exists)
 
 
-async def _stop(fleet: Fleet, port: int) -> None:
+async def _stop(row: Row, fleet: Fleet, port: int) -> None:
     """Stop a replica, and check that it exits cleanly and leaves no process or instance behind."""
     await fleet.stop(port)
     process, host = fleet.processes[port], fleet.host_of(port)
-    assert process.returncode in CLEAN_EXITS, f"The server exited with code {process.returncode}."
+    code = process.returncode
+    assert code in (*CLEAN_EXITS, row.exit_code), f"The server exited with code {code}."
     await until(lambda: not _is_session_running(process.pid))
     await until(lambda: all(record.instance.host != host for record in fleet.records))
 

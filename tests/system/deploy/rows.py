@@ -27,6 +27,8 @@ class Row(NamedTuple):
     clients: tuple[str, ...] = CALLERS
     refusal: str = ""
     """If set, the server must exit with an error, and its output must contain this text."""
+    exit_code: int = 0
+    """The exit code of the server after SIGTERM, even without Waypost."""
 
     @property
     def name(self) -> str:
@@ -70,8 +72,15 @@ ROWS = [
         "single process",
         f"litestar --app shop.with_litestar:app run {_ADDRESS}",
     ),
-    Row("Quart", "quart run", "single process", f"quart --app shop.with_quart run {_ADDRESS}"),
-    Row("Quart", "app.run", "single process", "python -m shop.with_quart"),
+    # Quart 0.23 exits with 3 to tell its reloader to stop, even if there is no reloader.
+    Row(
+        "Quart",
+        "quart run",
+        "single process",
+        f"quart --app shop.with_quart run {_ADDRESS}",
+        exit_code=3,
+    ),
+    Row("Quart", "app.run", "single process", "python -m shop.with_quart", exit_code=3),
     Row("Sanic", "sanic", "2 workers", f"sanic shop.with_sanic:app {_ADDRESS} --workers 2"),
     Row("Sanic", "app.run", "1 worker", "python -m shop.with_sanic"),
     Row("Sanic", "uvicorn", "single process", f"uvicorn shop.with_sanic:app {_ADDRESS}"),

@@ -14,4 +14,4 @@ async def respond() -> tuple[str, int]:
 
 
 if __name__ == "__main__":
-    app.run("0.0.0.0", int(os.environ["PORT"]))
+    app.run("0.0.0.0", int(os.environ["PORT"]), use_reloader=False)
