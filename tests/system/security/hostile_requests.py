@@ -237,21 +237,47 @@ _NACOS = {
     **_cases(
         *(
             f"{method} /nacos/{api}/ns/instance"
-            for api in ("v1", "v3/client", "v3/admin")
-            for method in ("POST", "PUT", "GET", "DELETE")
+            for api in ("v1", "v2", "v3/client", "v3/admin")
+            for method in ("POST", "PUT", "PATCH", "GET", "DELETE")
         ),
-        "PUT /nacos/v1/ns/instance/beat",
+        *(f"PUT /nacos/{api}/ns/instance/beat" for api in ("v1", "v2")),
         of=_queries(_NACOS_HOST, f"{_NACOS_HOST}&groupName=orders&ephemeral=false"),
     ),
     **_cases(
-        *(f"GET /nacos/{api}/ns/instance/list" for api in ("v1", "v3/client", "v3/admin")),
-        *(f"GET /nacos/{api}/ns/service/list" for api in ("v1", "v3/admin")),
+        *(f"GET /nacos/{api}/ns/instance/list" for api in ("v1", "v2", "v3/client", "v3/admin")),
+        *(f"GET /nacos/{api}/ns/service/list" for api in ("v1", "v2", "v3/admin")),
         *(f"GET /nacos/v1/{path}" for path in ("ns/operator/metrics", "console/health/readiness")),
-        "GET /nacos/v3/admin/core/state/readiness",
+        *(
+            f"GET /nacos/v1/ns/{path}"
+            for path in ("service", "catalog/instances", "catalog/services")
+        ),
+        *(f"GET /nacos/v1/console/{path}" for path in ("namespaces", "health/liveness")),
+        *(f"GET /nacos/v2/{path}" for path in ("ns/service", "ns/operator/metrics")),
+        *("GET /nacos/v2/console/namespace/list", "GET /nacos/actuator/health"),
+        *(f"GET /nacos/v3/admin/core/state/{path}" for path in ("readiness", "liveness")),
+        "GET /nacos/v3/admin/core/namespace/list",
         of=_queries(f"serviceName=oRdErS&pageSize={2**62}", "serviceName=orders&clusters=,,,"),
     ),
     **_cases(
-        *(f"POST /nacos/{path}/login" for path in ("v1/auth", "v1/auth/users", "v3/auth/user")),
+        *(
+            f"{method} /nacos/{path}"
+            for path in ("v1/cs/configs", "v2/cs/config", "v3/admin/cs/config")
+            for method in ("POST", "GET", "DELETE")
+        ),
+        *("GET /nacos/v3/client/cs/config", "POST /nacos/v1/cs/configs/listener"),
+        of=[
+            Case("group=odd&dataId=a", "content=" + "%41" * 30_000),
+            Case("group=odd&dataId=../../../orders/a&content=x&search=blur"),
+            Case("group=odd&dataId=a", "&" * 200_000),
+            Case("Listening-Configs=a%02orders%02%01"),
+        ],
+    ),
+    **_cases(
+        *(
+            f"{method} /nacos/{path}/login"
+            for method in ("GET", "POST")
+            for path in ("v1/auth", "v1/auth/users", "v3/auth/user")
+        ),
         of=_queries("username=orders&password={token}", "username=odd&password={token}"),
     ),
 }

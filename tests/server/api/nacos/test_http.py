@@ -87,3 +87,15 @@ async def test_version_3_lists_services_in_pages(world: World):
     params = {"groupNameParam": "G", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
     page = (await world.http("GET /v3/admin/ns/service/list", **params))["data"]
     assert (page["totalCount"], page["pageItems"]) == (2, [{"name": "web-b", "groupName": "G"}])
+
+
+async def test_paths_that_tools_call(world: World):
+    assert (await world.http("POST /v2/ns/instance", **WEB))["data"] == "ok"
+    assert (await world.http("GET /v2/ns/instance/list", **WEB))["data"]["hosts"][0]["port"] == 80
+    assert (await world.http("GET /v2/ns/service/list"))["data"]["services"] == ["web"]
+    assert (await world.http("GET /v1/ns/instance", **WEB))["service"] == "DEFAULT_GROUP@@web"
+    assert (await world.http("GET /v1/ns/service", **WEB))["clusters"][0]["name"] == "DEFAULT"
+    assert (await world.http("GET /v1/ns/catalog/instances", **WEB))["count"] == 1
+    (summary,) = (await world.http("GET /v1/ns/catalog/services"))["serviceList"]
+    assert (summary["name"], summary["healthyInstanceCount"]) == ("web", 1)
+    assert await world.http("GET /actuator/health") == {"status": "UP"}

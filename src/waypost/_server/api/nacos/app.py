@@ -1,12 +1,13 @@
-"""Versions 1 and 3 of the Nacos HTTP API for naming and login.
+"""The Nacos HTTP API: its route table, naming and login.
 
-Version 1 responds with ``ok`` or plain JSON. Version 3 wraps the same data in an envelope with a
-result code.
+Version 1 responds with ``ok`` or plain JSON. Versions 2 and 3 wrap the same data in an envelope
+with a result code.
 
-Source: the "Open API" (1.x) and "Client API" (3.x) documentation at nacos.io.
+Source: the "Open API" (1.x, 2.x) and "Client API" (3.x) documentation at nacos.io.
 """
 
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, Self
 
@@ -17,11 +18,17 @@ from starlette.types import Scope
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, HttpApi
-from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
+from waypost._server.api.http_server.app import (
+    AsgiResponse,
+    BufferedResponse,
+    ChunkedResponse,
+    HttpApi,
+)
+from waypost._server.api.http_server.errors import headers_of, status_of
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
+from waypost._server.api.nacos.config_routes import ConfigRoutes
 from waypost._server.api.nacos.logins import (
     LOGIN_S,
     UNKNOWN_TOKEN_HASH,
@@ -30,11 +37,11 @@ from waypost._server.api.nacos.logins import (
     token_hash_of,
 )
 from waypost._server.api.nacos.parameters import NacosParameters, read_parameters
-from waypost._server.api.nacos.payloads import message_of
+from waypost._server.api.nacos.payloads import NoConfig, NotServed, message_of
 from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.catalog.tables.services import is_orphan, key_of
 from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
-from waypost._server.interop.nacos.names import DEFAULT_GROUP
+from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
@@ -55,6 +62,15 @@ _BEAT_OK, _BEAT_UNKNOWN = 10_200, 20_404
 _CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 """The version 3 error code for each HTTP status."""
 _INSTANCE_NOT_FOUND, _SERVER_ERROR = 21_003, 30_000
+_STATUSES: Final[dict[type[WaypostError], int]] = {
+    Unauthenticated: 403,
+    NoConfig: 404,
+    NotServed: 501,
+}
+"""The statuses that differ from those of the other APIs.
+
+An unsupported path must not return 404, which Nacos clients read as "the data does not exist".
+"""
 
 
 class _Envelope(msgspec.Struct, frozen=True, gc=False):
@@ -70,24 +86,53 @@ class NacosApi(HttpApi[_Route]):
     has_login = True
 
     def __init__(self, node: Node, registry: NodeRegistry, view: CatalogView) -> None:
+        self._configs = configs = ConfigRoutes(registry)
         routes: list[_Route] = [
             Route("GET", "/v1/ns/instance/list", self._service_info),
             Route("PUT", "/v1/ns/instance/beat", self._beat),
             Route("GET", "/v1/ns/service/list", self._service_names),
             Route("GET", "/v1/ns/operator/metrics", self._status),
             Route("GET", "/v1/console/health/readiness", self._readiness),
+            Route("GET", "/v1/console/health/liveness", self._liveness),
+            Route("GET", "/v1/console/namespaces", self._namespaces_v1),
+            Route("GET", "/v1/ns/service", self._service),
+            Route("GET", "/v1/ns/catalog/instances", self._host_page),
+            Route("GET", "/v1/ns/catalog/services", self._service_summaries),
+            Route("GET", "/v1/cs/configs", configs.get_v1),
+            Route("POST", "/v1/cs/configs/listener", configs.listen),
+            Route("GET", "/v2/cs/config", configs.content),
+            Route("GET", "/v2/console/namespace/list", self._namespaces),
+            Route("GET", "/v2/ns/instance/list", self._service_info),
+            Route("PUT", "/v2/ns/instance/beat", self._beat),
+            Route("GET", "/v2/ns/service", self._service),
+            Route("GET", "/v2/ns/service/list", self._service_names_v2),
+            Route("GET", "/v2/ns/operator/metrics", self._status),
+            Route("GET", "/v3/client/cs/config", configs.query),
+            Route("GET", "/v3/admin/cs/config", configs.details),
+            Route("GET", "/v3/admin/core/namespace/list", self._namespaces),
+            Route("GET", "/v3/admin/core/state/liveness", self._liveness),
+            Route("GET", "/actuator/health", self._health),
             Route("GET", "/v3/client/ns/instance/list", self._hosts),
             Route("GET", "/v3/admin/ns/instance/list", self._all_hosts),
             Route("GET", "/v3/admin/ns/service/list", self._service_page),
             Route("GET", "/v3/admin/core/state/readiness", self._readiness),
         ]
-        for path in ("/v1/ns/instance", "/v3/client/ns/instance", "/v3/admin/ns/instance"):
+        for path in ("/v1/cs/configs", "/v2/cs/config", "/v3/admin/cs/config"):
+            routes += [
+                _Route("POST", path, configs.publish),
+                _Route("DELETE", path, configs.remove),
+            ]
+        for version in ("v1", "v2", "v3/client", "v3/admin"):
+            path = f"/{version}/ns/instance"
             routes += [
                 _Route("POST", path, self._register),
                 _Route("DELETE", path, self._deregister),
+                _Route("PATCH", path, self._update),
             ]
             routes += [_Route("GET", path, self._host), _Route("PUT", path, self._update)]
-        routes += [_Route("POST", path, self._log_in) for path in _LOGINS]
+        routes += [
+            _Route(method, path, self._log_in) for method in ("GET", "POST") for path in _LOGINS
+        ]
         super().__init__(Router(routes), registry.unfiltered)
         self.registry = registry
         self._node = node
@@ -102,11 +147,14 @@ class NacosApi(HttpApi[_Route]):
         """
         return self
 
+    def close(self) -> None:
+        self._configs.close()
+
     def path_of(self, scope: Scope) -> str:
         return super().path_of(scope).lstrip("/").removeprefix("nacos").rstrip("/")
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
-        given = await read_parameters(request)
+        given = await read_parameters(request, is_authenticated=False)
         if self.path_of(request.scope) in _LOGINS:
             token_hash = sha256_of(given.password)
             is_right = self._node.catalog.identities.by_token_hash.get(token_hash) == given.username
@@ -127,11 +175,13 @@ class NacosApi(HttpApi[_Route]):
         parameters: dict[str, str],  # noqa: ARG002
     ) -> AsgiResponse:
         result = await route.handler(await read_parameters(request))
-        is_enveloped = route.path.startswith("/v3/") and route.path not in _LOGINS
+        if isinstance(result, BufferedResponse | ChunkedResponse):
+            return result
+        is_enveloped = route.path.startswith(("/v2/", "/v3/")) and route.path not in _LOGINS
         if is_enveloped and not isinstance(result, _Envelope):
             result = _Envelope(0, "success", result)
         if isinstance(result, str):
-            return BufferedResponse.of(result.encode(), content_type=b"text/plain")
+            return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
         return BufferedResponse.of(msgspec.json.encode(result), content_type=b"application/json")
 
     def error_response(self, error: Exception) -> AsgiResponse:
@@ -141,14 +191,15 @@ class NacosApi(HttpApi[_Route]):
         """
         if not isinstance(error, WaypostError):
             return super().error_response(error)
-        status = 403 if isinstance(error, Unauthenticated) else status_of(error)
+        status = next((code for kind, code in _STATUSES.items() if isinstance(error, kind)), 0)
+        status = status or status_of(error)
         body = msgspec.json.encode(_Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
         return Response(body, status, headers_of(error), "application/json")
 
-    def unknown_route(self, path: str) -> UnknownRoute:
-        return UnknownRoute(
-            f"The path {path[:200]!r} does not exist. These paths are available under /nacos: "
-            + ", ".join(self.router.resources)
+    def unknown_route(self, path: str) -> NotServed:
+        return NotServed(
+            f"Waypost does not support the Nacos path {path[:200]!r}. See docs/apis/nacos.md for "
+            "the supported features."
         )
 
     async def _log_in(self, given: NacosParameters) -> object:
@@ -173,7 +224,7 @@ class NacosApi(HttpApi[_Route]):
     async def _service_info(self, given: NacosParameters) -> object:
         await (hosts := self._list(given)).prepare()
         hosts.require_sites()
-        info = hosts.service_info(given.clusters, given.healthy_only)
+        info = hosts.service_info(given.clusters or given.cluster_name, given.healthy_only)
         return info | {"name": given.name().grouped, "cacheMillis": POLL_MS}
 
     async def _hosts(self, given: NacosParameters) -> object:
@@ -193,12 +244,85 @@ class NacosApi(HttpApi[_Route]):
         wanted = id_of(name, given.host())
         async for host in cooperatively(await self._all_hosts(given)):
             if id_of(name, host) == wanted:
-                return host
+                # Version 1 has ``service`` here, but ``serviceName`` in a list.
+                return msgspec.to_builtins(host) | {"service": name.grouped}
         raise _unknown(given)
 
     async def _service_names(self, given: NacosParameters) -> object:
         names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
         return {"count": len(names), "doms": page_of(names, given.page_no, given.page_size)}
+
+    async def _service_names_v2(self, given: NacosParameters) -> object:
+        names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
+        return {"count": len(names), "services": page_of(names, given.page_no, given.page_size)}
+
+    async def _host_page(self, given: NacosParameters) -> object:
+        hosts = await self._all_hosts(given)
+        return {"count": len(hosts), "list": page_of(hosts, given.page_no, given.page_size)}
+
+    async def _service(self, given: NacosParameters) -> object:
+        """Describe a service. Its settings cannot be changed, so they have Nacos's defaults."""
+        name, hosts = given.name(), await self._all_hosts(given)
+        if not hosts:
+            raise UnknownService(f"The service {name.grouped!r} has no instances.")
+        names = sorted({host.cluster_name or "" for host in hosts})
+        settings = {"healthChecker": {"type": "TCP"}, "metadata": dict[str, str]()}
+        return {
+            "namespaceId": name.namespace,
+            "groupName": name.group,
+            "name": name.name,
+            "protectThreshold": 0.0,
+            "metadata": dict[str, str](),
+            "selector": {"type": "none", "contextType": "NONE"},
+            "clusters": [{"name": each} | settings for each in names],
+            # Version 2 uses the following names.
+            "namespace": name.namespace,
+            "serviceName": name.name,
+            "clusterMap": {each: {"clusterName": each} | settings for each in names},
+            "ephemeral": hosts[0].ephemeral,
+        }
+
+    async def _service_summaries(self, given: NacosParameters) -> object:
+        principal = PRINCIPAL.get()
+        names = [
+            name
+            async for name in cooperatively(await self._view.all_names(principal))
+            if name.namespace == (given.namespace_id or PUBLIC)
+            and given.group_name_param in name.group
+            and given.service_name_param in name.name
+        ]
+        names.sort(key=lambda name: name.grouped)
+        summaries: list[object] = []
+        async for name in cooperatively(page_of(names, given.page_no, given.page_size)):
+            records = await self._view.host_list(name, principal).records()
+            hosts = [host_of(name, record) async for record in cooperatively(records)]
+            summary = {
+                "name": name.name,
+                "groupName": name.group,
+                "clusterCount": len({host.cluster_name for host in hosts}),
+                "ipCount": len(hosts),
+                "healthyInstanceCount": sum(host.healthy for host in hosts),
+                "triggerFlag": "false",
+            }
+            summaries.append(summary)
+        return {"count": len(names), "serviceList": summaries}
+
+    async def _namespaces(self, _: NacosParameters) -> object:
+        """List the namespaces in which the principal can see a service or a configuration."""
+        counts = Counter(config.tenant or PUBLIC for config, _ in await self._configs.stored())
+        names = {name.namespace for name in await self._view.all_names(PRINCIPAL.get())}
+        return [
+            {
+                "namespace": "" if name == PUBLIC else name,
+                "namespaceShowName": name,
+                "configCount": counts[name],
+                "type": 0 if name == PUBLIC else 2,
+            }
+            for name in (PUBLIC, *sorted({*names, *counts} - {PUBLIC}))
+        ]
+
+    async def _namespaces_v1(self, given: NacosParameters) -> object:
+        return _Envelope(200, "success", await self._namespaces(given))
 
     async def _service_page(self, given: NacosParameters) -> object:
         group = given.group_name_param or given.group_name or DEFAULT_GROUP
@@ -214,6 +338,13 @@ class NacosApi(HttpApi[_Route]):
 
     async def _status(self, _: NacosParameters) -> object:
         return {"status": "DOWN" if self._node.unready_reason else "UP"}
+
+    async def _health(self, given: NacosParameters) -> object:
+        await self._readiness(given)
+        return {"status": "UP"}
+
+    async def _liveness(self, _: NacosParameters) -> object:
+        return "ok"
 
     async def _readiness(self, _: NacosParameters) -> object:
         if self._node.unready_reason:

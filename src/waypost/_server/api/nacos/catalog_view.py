@@ -9,7 +9,7 @@ import asyncio
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -71,6 +71,7 @@ _LIST_BYTES, _ROW_BYTES = 4_096, 300
 The estimates cover the Python objects but not the contents of strings.
 """
 _DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
+_T = TypeVar("_T")
 push_ids: Final = map(str, itertools.count(1))
 
 
@@ -391,28 +392,31 @@ class CatalogView:
         self, namespace: str | None, group: str | None, principal: Principal | None
     ) -> list[str]:
         """Return the sorted names of the services in a group."""
+        requested = read_name(namespace, group, "any")
+        names = cooperatively(await self.all_names(principal))
+        place = requested.namespace, requested.group
+        return sorted([each.name async for each in names if (each.namespace, each.group) == place])
+
+    async def all_names(self, principal: Principal | None) -> set[NacosName]:
+        """Return the names of the services in all namespaces and groups."""
         self._reads.admit("list")
-        requested, found = read_name(namespace, group, "any"), set[str]()
+        found = set[NacosName]()
         async for service in cooperatively(self._reads.catalog.service_names()):
             rows = self._reads.catalog.rows(service)
             if not rows:
                 continue
             name = owner_of(rows) or name_of(unpack(rows[0]).instance)
-            is_in_group = name and (name.namespace, name.group) == (
-                requested.namespace,
-                requested.group,
-            )
-            if name and is_in_group and service in _visible(principal, name):
-                found.add(name.name)
-        return sorted(found)
+            if name and service in _visible(principal, name):
+                found.add(name)
+        return found
 
 
-def page_of(names: list[str], number: int, size: int) -> list[str]:
-    """Return one page of names. Page numbers start at 1, and 0 is treated as 1, as in Nacos."""
+def page_of(items: list[_T], number: int, size: int) -> list[_T]:
+    """Return one page of items. Page numbers start at 1, and 0 is treated as 1, as in Nacos."""
     if size < 0:
         raise Invalid(f"The pageSize must not be negative, but it is {size}.", field="pageSize")
     start = max(number - 1, 0) * size
-    return names[start : start + size]
+    return items[start : start + size]
 
 
 def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName, ...]:

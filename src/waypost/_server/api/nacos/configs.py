@@ -6,6 +6,7 @@ configuration by the MD5 hash of its content.
 
 from hashlib import md5
 from typing import Final
+from urllib.parse import unquote
 
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
@@ -15,12 +16,12 @@ from waypost._server.registry.auth.principals import PRINCIPAL, Principal, requi
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Rejected
 
+PREFIX: Final = "nacos/"
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
 """The content formats. A key's flags field stores an index into this tuple.
 
 The indexes are persisted, so new formats must be added at the end.
 """
-_MD5_OF_MISSING: Final = ("0", md5(usedforsecurity=False).hexdigest())
 _NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
 
 
@@ -30,7 +31,16 @@ def key_of(config: ConfigId) -> str:
         read_part("group", config.group or DEFAULT_GROUP, 128),
         read_part("dataId", config.data_id, 256),
     )
-    return "nacos/" + "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
+    return PREFIX + "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
+
+
+def config_of(key: str) -> ConfigId | None:
+    """Return the configuration that a key under ``PREFIX`` stores, or None if it stores none."""
+    match [unquote(part) for part in key.split("/", 4)]:
+        case [_, tenant, group, data_id] if tenant and group and data_id:
+            return ConfigId(tenant=tenant, group=group, data_id=data_id)
+        case _:
+            return None
 
 
 def md5_of(pair: Pair | None) -> str:
@@ -45,6 +55,10 @@ def query(
     if pair is None:
         raise NoConfig("config data not exist")
     registry.note_read(pair.key, principal)
+    return fields_of(pair)
+
+
+def fields_of(pair: Pair) -> dict[str, object]:
     return {
         "content": _content(pair),
         "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
@@ -71,7 +85,7 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
         await reads.barrier()
         pair = reads.catalog.keys.find(key)
         revision = 0 if pair is None else pair.revision
-        is_expected = request.cas_md5 in (_MD5_OF_MISSING if pair is None else (md5_of(pair),))
+        is_expected = pair is None or request.cas_md5 == md5_of(pair)
     if is_expected:
         form = additions.get("type") or ""
         flags = _FORMATS.index(form) if form in _FORMATS else 0

@@ -1,8 +1,8 @@
 """Parse Nacos HTTP request parameters from the query string and the form body."""
 
-import string
+import re
 from typing import Final, TypeVar
-from urllib.parse import quote
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 from starlette.requests import Request
@@ -10,14 +10,19 @@ from starlette.requests import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
+from waypost._server.registry.chunking import cooperatively
 from waypost.errors import Invalid
+from waypost.model._limits import BODY_BYTES_MAX, ITEMS_MAX
 
 FORM_BYTES_MAX: Final = 65_536
 """The maximum size of a form body.
 
 The form may contain the login token, so the server must read the form before authenticating the
-client. A small limit restricts how much data an unauthenticated client can send.
+client. A small limit restricts how much data an unauthenticated client can send. Only the
+configuration routes accept a larger form, and its login token must be in the URL or in a header.
 """
+_CHUNK: Final = re.compile(rb".{1,2048}[^%]*", re.DOTALL)
+"""A part of a form value that is quick to decode and does not end inside an escape."""
 _T = TypeVar("_T")
 
 
@@ -34,6 +39,7 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
 class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """The request parameters that any Nacos route accepts. Unknown parameters are ignored."""
 
+    request: Request
     sender: str
     """The client's address. The server sets this field, and the client cannot override it."""
     access_token: str = ""
@@ -60,6 +66,20 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     healthy_only: bool = False
     page_no: int = 1
     page_size: int = 20
+    tenant: str = ""
+    group: str = ""
+    data_id: str = ""
+    content: str = ""
+    type: str = ""
+    cas_md5: str = ""
+    encrypted_data_key: str = ""
+    tag: str = ""
+    beta: bool = False
+    export: bool = False
+    export_v2: bool = False
+    search: str = ""
+    show: str = ""
+    listening_configs: str = msgspec.field(default="", name="Listening-Configs")
 
     def name(self) -> NacosName:
         return read_name(self.namespace_id, self.group_name, self.service_name)
@@ -87,17 +107,38 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
         )
 
 
-async def read_parameters(request: Request) -> NacosParameters:
-    request.scope["body"] = form = await read_body(request, FORM_BYTES_MAX)
-    # Percent-encode the form before parsing it, because curl sends form data unencoded.
-    encoded = quote(form, safe=string.punctuation).encode()
-    pairs = query_pairs(request.scope["query_string"] + b"&" + encoded)
-    given = {name: value for name, value in pairs if value}
+async def read_parameters(request: Request, *, is_authenticated: bool = True) -> NacosParameters:
+    """Parse a request's parameters. Before authentication, a large form is left unread."""
+    pairs = query_pairs(request.scope["query_string"])
+    may_be_large = "/cs/" in request.scope["path"]
+    length = request.headers.get("content-length", "")[:12]
+    is_small = length.isdecimal() and int(length) <= FORM_BYTES_MAX
+    if is_authenticated or is_small or not may_be_large:
+        limit = BODY_BYTES_MAX if may_be_large else FORM_BYTES_MAX
+        request.scope["body"] = form = await read_body(request, limit)
+        pairs += await _form_pairs(form)
+    given: dict[str, object] = {name: value for name, value in pairs if value}
+    given["request"] = request
     given["sender"] = sender_of(request.scope["client"][0], request.headers)
     try:
         return msgspec.convert(given, NacosParameters, strict=False)
     except msgspec.ValidationError as error:
         raise Invalid(f"A parameter is invalid: {error}", field="parameters") from None
+
+
+async def _form_pairs(form: bytes) -> list[tuple[str, str]]:
+    """Decode a form in time slices. Unencoded text is accepted, because curl sends it."""
+    if form.count(b"&") >= ITEMS_MAX:
+        raise Invalid(f"A form may have at most {ITEMS_MAX} parameters.", field="body")
+    pairs: list[tuple[str, str]] = []
+    for field in filter(None, form.replace(b"+", b" ").split(b"&")):
+        chunks = [unquote_to_bytes(each) async for each in cooperatively(_CHUNK.findall(field))]
+        try:
+            name, _, value = b"".join(chunks).decode().partition("=")
+        except UnicodeDecodeError:
+            raise Invalid("The form is not valid UTF-8.", field="body") from None
+        pairs.append((name, value))
+    return pairs
 
 
 def _read_metadata(text: str) -> dict[str, str | None]:
