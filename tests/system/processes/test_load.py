@@ -15,7 +15,8 @@ async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) ->
     try:
         first, *others = cluster.start().addresses
         async with waypost.connect(first, cache_dir=None, timeout=30) as consumer:
-            await consumer.register("orders", port=1, id="a")
+            for name in "ab":
+                await consumer.register("orders", port=1, id=name)
             await (orders := consumer.service("orders")).ready()
             provider = await Session.open(others[0])
             with pytest.raises(waypost.Invalid, match=r"open_s must be between .* but is nan"):
@@ -23,7 +24,9 @@ async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) ->
                     wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan")))
                 )
             async with asyncio.timeout(20):
-                while orders._pool.pick().load_weight == 1:
+                while orders._pool.find("a").load_weight == 1:
+                    # Failures count only if another instance succeeds.
+                    await provider.request(wire.LOAD, 1, wire.encode(("orders", "b", 1, 0)))
                     pace = await provider.request(wire.LOAD, 1, wire.encode(("Orders", "a", 0, 1)))
                     await asyncio.sleep(wire.decode_number(pace) / 1000)
             provider.close()
