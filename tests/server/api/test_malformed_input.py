@@ -210,7 +210,8 @@ async def test_http_apis_never_respond_with_500(
         async with sent(server, request) as reader:
             response = await reader.read()
         # Consul clients expect 500 if a request names a datacenter or node that does not exist.
-        is_failure = not re.match(rb"HTTP/1.1 [234]", response) or (
+        # The Nacos API responds to an unknown path with 501.
+        is_failure = not re.match(rb"HTTP/1.1 ([234]|501)", response) or (
             response.startswith(b"HTTP/1.1 4") and len(response) > 8_192
         )
         if is_failure and b"Missing node" not in response:

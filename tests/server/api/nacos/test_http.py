@@ -99,3 +99,46 @@ async def test_paths_that_tools_call(world: World):
     (summary,) = (await world.http("GET /v1/ns/catalog/services"))["serviceList"]
     assert (summary["name"], summary["healthyInstanceCount"]) == ("web", 1)
     assert await world.http("GET /actuator/health") == {"status": "UP"}
+
+
+async def test_an_instance_is_identified_by_its_address(world: World):
+    def stored() -> list[tuple[str, float | None]]:
+        return [(each.instance.zone, each.instance.weight) for each in world.records("web")]
+
+    for cluster in ("west", "east"):
+        await world.http("POST /v1/ns/instance", **WEB, clusterName=cluster, weight=3)
+    await world.http("PUT /v1/ns/instance/beat", serviceName="web", beat=json.dumps(WEB))
+    assert stored() == [("east", 3)]
+    await world.http("PUT /v1/ns/instance", **WEB, weight=4)
+    assert (await world.http("GET /v1/ns/instance", **WEB))["weight"] == 4
+    await world.http("DELETE /v1/ns/instance", **WEB)
+    assert stored() == []
+
+
+async def test_only_its_connection_deregisters_a_grpc_instance(world: World):
+    peer = await world.connect()
+    await peer.register("web", 80, clusterName="east")
+    await world.http("DELETE /v1/ns/instance", **WEB, clusterName="east")
+    assert await peer.find("web") == [80]
+    await peer.deregister("web", 80)
+    assert await peer.find("web") == []
+
+
+async def test_a_beat_makes_an_instance_healthy(world: World):
+    await world.http("POST /v1/ns/instance", **WEB, healthy=False)
+    await world.http("PUT /v1/ns/instance/beat", **WEB)
+    assert [each.health for each in world.records("web")] == ["passing"]
+
+
+async def test_values_that_nacos_accepts(world: World):
+    peer = await world.connect()
+    await peer.register("web", 80, ip="[2001:db8::7]", weight=1e7, instanceId="mine")
+    (host,) = (await world.http("GET /v1/ns/instance/list", **WEB))["hosts"]
+    assert (host["ip"], host["weight"], host["instanceId"]) == ("[2001:db8::7]", 65_535, "mine")
+    assert (host["metadata"], world.records("web")[0].instance.host) == ({}, "2001:db8::7")
+
+    a_year = "preserved.heart.beat.timeout=31536000000"
+    await world.http("POST /v1/ns/instance", **WEB | {"serviceName": "db"}, metadata=a_year)
+    session = world.server.server.node.catalog.sessions.find(world.records("db")[0].session)
+    assert session is not None
+    assert session.ttl_ms == 24 * 3_600_000

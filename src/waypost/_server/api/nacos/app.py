@@ -39,7 +39,6 @@ from waypost._server.api.nacos.logins import (
 from waypost._server.api.nacos.parameters import NacosParameters, read_parameters
 from waypost._server.api.nacos.payloads import NoConfig, NotServed, message_of
 from waypost._server.api.nacos.registrations import Registrations
-from waypost._server.catalog.tables.services import is_orphan, key_of
 from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC
 from waypost._server.registry.auth.principals import PRINCIPAL
@@ -52,7 +51,6 @@ from waypost.errors import (
     Unavailable,
     UnknownInstance,
     UnknownService,
-    UnknownSession,
     WaypostError,
 )
 
@@ -240,7 +238,7 @@ class NacosApi(HttpApi[_Route]):
         return [host for host in hosts if host.healthy or not given.healthy_only]
 
     async def _host(self, given: NacosParameters) -> object:
-        name = given.name()
+        name, given = given.name(), await self._located(given)
         wanted = id_of(name, given.host())
         async for host in cooperatively(await self._all_hosts(given)):
             if id_of(name, host) == wanted:
@@ -355,11 +353,8 @@ class NacosApi(HttpApi[_Route]):
 
     async def _register(self, given: NacosParameters) -> object:
         if not given.heart_beat:
-            # Wait until this node has applied all committed writes, because the client may have
-            # sent its previous write to another node.
-            await self._node.barrier()
-            await self._registrations.register(given.name(), given.host(), "", given.sender)
-        elif not await self._renew(given):
+            await self._registrations.register_address(given.name(), given.host(), given.sender)
+        elif not await self._registrations.renew(given.name(), given.host()):
             return _Envelope(_INSTANCE_NOT_FOUND, _unknown(given).message)
         return "ok"
 
@@ -368,6 +363,7 @@ class NacosApi(HttpApi[_Route]):
         return "ok"
 
     async def _update(self, given: NacosParameters) -> object:
+        given = await self._located(given)
         name = given.name()
         before = await self._registrations.find_latest(name, given.host())
         if before is None:
@@ -378,28 +374,24 @@ class NacosApi(HttpApi[_Route]):
         return "ok"
 
     async def _beat(self, given: NacosParameters) -> object:
-        is_known, host = await self._renew(given), given.host()
-        if not is_known and given.beat:
-            await self._registrations.register(given.name(), host, "", given.sender)
+        name, host = given.name(), given.host()
+        record = await self._registrations.renew(name, host)
+        if record is None and given.beat:
+            await self._registrations.register_address(name, host, given.sender)
         return {
-            "code": _BEAT_OK if is_known or given.beat else _BEAT_UNKNOWN,
-            "clientBeatInterval": timeouts_ms(host.metadata)[0],
+            "code": _BEAT_OK if record or given.beat else _BEAT_UNKNOWN,
+            "clientBeatInterval": timeouts_ms(record.instance.meta if record else host.metadata)[0],
             # Disable Nacos's "light" heartbeats. Only a full heartbeat has enough data to register
             # the instance again if it has expired.
             "lightBeatEnabled": False,
         }
 
-    async def _renew(self, given: NacosParameters) -> bool:
-        """Renew an instance's lease. Return False if the instance must be registered again."""
-        record = await self._registrations.find_latest(given.name(), given.host())
-        if record is None or is_orphan(record):
-            return False
-        try:
-            if not self.registry.is_connected(*key_of(record)):
-                await self.registry.renew(*key_of(record))
-        except (UnknownService, UnknownInstance, UnknownSession):
-            return False
-        return True
+    async def _located(self, given: NacosParameters) -> NacosParameters:
+        """Add the cluster in which the address is registered, if the request names no cluster."""
+        if given.cluster_name or given.cluster:
+            return given
+        host = await self._registrations.locate(given.name(), given.host())
+        return msgspec.structs.replace(given, cluster_name=host.cluster_name or "")
 
 
 def _unknown(given: NacosParameters) -> UnknownInstance:

@@ -404,6 +404,7 @@ class ConnectedClient(GrpcConnection):
 
     async def _deregister(self, name: NacosName, host: Host) -> None:
         registrations = self._server.registrations
+        host = await registrations.locate(name, host)
         record = await registrations.find_latest(name, host)
         stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
         if record is None:

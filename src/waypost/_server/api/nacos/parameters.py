@@ -89,7 +89,13 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
         if self.beat:
             beat = _decode("beat", self.beat, Beat)
             pairs = _as_texts(beat.metadata)
-            return Host(beat.ip, beat.port, beat.weight, cluster_name=beat.cluster, metadata=pairs)
+            return Host(
+                beat.ip,
+                beat.port,
+                beat.weight,
+                cluster_name=beat.cluster or self.cluster_name,
+                metadata=pairs,
+            )
         if not self.ip or not self.port:
             field = "port" if self.ip else "ip"
             raise Invalid(f"The {field} parameter is required.", field=field)

@@ -17,10 +17,11 @@ from waypost._protocol.commands import Command, Deregister, Register, SetHealth
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import join_host_port
 from waypost._server.catalog.rows import Row, pack, unpack
-from waypost._server.catalog.tables.services import ServiceEntry, key_of
+from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, key_of
 from waypost._server.interop.nacos.instances import (
     BEAT_MS,
     WHY_DISABLED,
+    WHY_UNHEALTHY,
     Host,
     health_of,
     id_of,
@@ -30,12 +31,13 @@ from waypost._server.interop.nacos.instances import (
 )
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.auth.principals import require
-from waypost._server.registry.chunking import cooperatively
+from waypost._server.registry.chunking import batches, cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
-from waypost.errors import Invalid, UnknownInstance, UnknownService
-from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId, validate_ttl
+from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
+from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId
+from waypost.model._limits import TTL_MS_MAX, TTL_MS_MIN
 
 BATCH_MAX: Final = 2_000
 """The maximum number of hosts in a batch registration.
@@ -77,6 +79,39 @@ class Registrations:
                 if each == name.plain or name.includes(record.instance):
                     return record
         return None
+
+    async def locate(self, name: NacosName, host: Host) -> Host:
+        """Return the host with the cluster in which its address is registered, if there is one.
+
+        Nacos identifies an instance by its address, so clients often omit the cluster when they
+        send a heartbeat or deregister. A registration in the host's own cluster takes precedence.
+        """
+        if self.find(name, host) is None:
+            await self._node.barrier()
+        if self.find(name, host) is None:
+            for record in await self._at_address(name, host):
+                return replace(host, cluster_name=record.instance.zone)
+        return host
+
+    async def _at_address(self, name: NacosName, host: Host) -> list[Record]:
+        """Return the Nacos registrations that have the host's address and kind, in any cluster."""
+        if not 0 < host.port <= 65_535:
+            return []
+        packed, by_name = pack(host.bare_ip) + pack(host.port), self._node.catalog.services.by_name
+        services = [by_name[each] for each in (name.plain, name.hashed) if each in by_name]
+        rows = [row for service in services for row in service.rows.values()]
+        records = [
+            unpack(row)
+            async for batch in cooperatively(batches(rows))
+            for row in batch
+            if packed in row
+        ]
+        return [
+            record
+            for record in records
+            if record.instance.id == id_of(name, replace(host, cluster_name=record.instance.zone))
+            and is_ephemeral(record) == host.ephemeral
+        ]
 
     async def find_latest(self, name: NacosName, host: Host) -> Record | None:
         """Look up the current record of an instance that the client wants to change.
@@ -124,6 +159,31 @@ class Registrations:
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
 
+    async def register_address(self, name: NacosName, host: Host, sender: str) -> None:
+        """Register a host without a connection, replacing its address in any other cluster."""
+        # The client may have sent its previous write to another node.
+        await self._node.barrier()
+        is_new = self.find(name, host) is None
+        others = await self._at_address(name, host) if is_new else []
+        await self.register(name, host, "", sender)
+        for record in others:
+            if not self._registry.is_connected(*key_of(record)):
+                await self.remove(record)
+
+    async def renew(self, name: NacosName, host: Host) -> Record | None:
+        """Handle a heartbeat. Return the record, or None if the host must be registered again."""
+        record = await self.find_latest(name, await self.locate(name, host))
+        if record is None or is_orphan(record):
+            return None
+        try:
+            if not self._registry.is_connected(*key_of(record)):
+                await self._registry.renew(*key_of(record))
+                if record.why == WHY_UNHEALTHY:
+                    await self._registry.set_health(*key_of(record), "passing")
+        except (UnknownService, UnknownInstance, UnknownSession):
+            return None
+        return record
+
     async def replace_all(self, name: NacosName, hosts: list[Host], session: SessionId) -> None:
         """Replace all of a session's hosts in a service with the given hosts."""
         if len(hosts) > BATCH_MAX or not all(host.ephemeral for host in hosts):
@@ -157,13 +217,15 @@ class Registrations:
     async def deregister(self, name: NacosName, host: Host) -> None:
         """Deregister a host.
 
-        As in Nacos, do nothing if the host is not registered or was registered with a different
-        ``ephemeral`` flag.
+        As in Nacos, do nothing if the host is not registered, belongs to a gRPC connection, or was
+        registered with a different ``ephemeral`` flag.
         """
-        record = await self.find_latest(name, host)
+        record = await self.find_latest(name, await self.locate(name, host))
         if record is None:
             await self.withdraw(name, host)
-        elif is_ephemeral(record) == host.ephemeral:
+        elif is_ephemeral(record) == host.ephemeral and not self._registry.is_connected(
+            *key_of(record)
+        ):
             await self.remove(record)
 
     async def remove(self, record: Record) -> None:
@@ -239,11 +301,11 @@ class Registrations:
             await self.update(name, before, host, is_by_operator=False)
             return
         checks: tuple[Check, ...] | None = None
-        _, suspect_ms, ttl_ms = timeouts_ms(host.metadata)
+        _, suspect_ms, ttl_ms = (
+            min(max(each, TTL_MS_MIN), TTL_MS_MAX) for each in timeouts_ms(host.metadata)
+        )
         if host.ephemeral:
             _refuse_if_persistent(before)
-            validate_ttl(suspect_ms)
-            validate_ttl(ttl_ms)
         else:
             # Ignore the health that the client reported. A TCP check determines the health of a
             # persistent host.
@@ -287,5 +349,5 @@ def _refuse_if_persistent(before: Record | None) -> None:
 
 
 def _check_of(name: NacosName, host: Host) -> Check:
-    target = join_host_port(host.ip, host.port)
+    target = join_host_port(host.bare_ip, host.port)
     return Check(id_of(name, host), "TCP port", "tcp", target, interval_ms=BEAT_MS, up_after=1)

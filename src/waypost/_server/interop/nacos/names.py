@@ -22,7 +22,16 @@ PUBLIC: Final = "public"
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 NAMESPACE_KEY: Final = "nacos.namespace"
 GROUP_KEY: Final = "nacos.group"
-NAME_KEYS: Final = frozenset((NAMESPACE_KEY, GROUP_KEY, NACOS_NAME_KEY, NACOS_ALIAS_KEY))
+OWN_ID_KEY: Final = "nacos.instance-id"
+"""The metadata key for an ``instanceId`` that the client chose."""
+BRACKETS_KEY: Final = "nacos.brackets"
+"""The metadata key that marks an IPv6 address that the client registered in brackets.
+
+Spring Cloud Alibaba inserts the address into URLs unchanged, so lists must restore the brackets.
+"""
+NAME_KEYS: Final = frozenset(
+    (NAMESPACE_KEY, GROUP_KEY, NACOS_NAME_KEY, NACOS_ALIAS_KEY, OWN_ID_KEY, BRACKETS_KEY)
+)
 
 _DIGEST_CHARS: Final = 8
 _STEM_CHARS: Final = 63 - 1 - _DIGEST_CHARS

@@ -277,6 +277,8 @@ def _place(name: NacosName, host: Host) -> dict[str, object]:
 
 
 def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
+    # The HTTP API cannot write an instance id, so a copy with one would never equal its original.
+    host = replace(host, instance_id=None)
     instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
     meta = dict(instance.meta)
     if MARK in meta:
