@@ -90,8 +90,10 @@ def queries(node: Ours, protocol: str) -> load.Loaded:
 
 async def push(node: Ours) -> None:
     provider, *subscribers = [await Peer.connect(node.nacos) for _ in range(1 + SUBSCRIBERS)]
-    for port in range(1, 11):
-        await provider.register("web", port)
+    # A connection holds one instance of a service.
+    providers = [provider, *[await Peer.connect(node.nacos) for _ in range(9)]]
+    for port, each in enumerate(providers, 1):
+        await each.register("web", port)
     await asyncio.gather(*(each.subscribe("web") for each in subscribers))
     gc.freeze()  # Keep garbage collection pauses in this process out of the measurement.
     took_ms = []

@@ -2,6 +2,7 @@
 
 import asyncio
 import struct
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -74,6 +75,10 @@ class Peer(asyncio.Protocol):
         await self.request(
             "InstanceRequest", code, type="registerInstance", serviceName=name, instance=host
         )
+
+    async def register_batch(self, name: str, ports: Iterable[int]) -> None:
+        hosts = [{"ip": "127.0.0.1", "port": port} for port in ports]
+        await self.request("BatchInstanceRequest", serviceName=name, instances=hosts)
 
     async def deregister(self, name: str, port: int, **fields: Any) -> None:
         host = {"ip": "127.0.0.1", "port": port, **fields}

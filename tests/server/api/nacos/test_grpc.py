@@ -38,7 +38,7 @@ async def test_an_instance_of_another_api_has_its_weight_zone_health_and_meta(wo
 async def test_names_that_differ_in_capitals_stay_two_also_when_they_come_at_once(world: World):
     first, second = await world.connect(), await world.connect()
     await asyncio.gather(first.register("Shop", 1), second.register("shop", 1))
-    await second.register("shop", 2)
+    await (await world.connect()).register("shop", 2)
 
     assert (await first.find("Shop"), await first.find("shop")) == ([1], [1, 2])
     assert len({each.instance.name for each in world.records("shop")}) == 1
@@ -52,7 +52,7 @@ async def test_the_second_name_keeps_its_hash_when_the_first_has_left(world: Wor
     first.transport.abort()
     await until(lambda: not world.records("shop"))
 
-    await second.register("shop", 3)
+    await (await world.connect()).register("shop", 3)
 
     assert len(world.records(read_name("", "", "shop").hashed)) == 2
 
@@ -66,6 +66,18 @@ async def test_a_batch_replaces_only_what_its_connection_has_in_that_service(wor
         await peer.request("BatchInstanceRequest", serviceName="web", instances=hosts)
         assert await peer.find("web") == [*batch, 9]
     assert await peer.find("pay") == [8]
+
+
+async def test_a_registration_replaces_the_connections_earlier_ones(world: World):
+    peer, other = await world.connect(), await world.connect()
+    await other.register("web", 9)
+    await peer.register("pay", 8)
+    await peer.register_batch("web", [1, 2])
+    await peer.register("web", 3)
+    assert await peer.find("web") == [3, 9]
+    await peer.deregister("web", 3)
+    await asyncio.gather(peer.register("web", 4), peer.register("web", 5))
+    assert (await peer.find("web"), await peer.find("pay")) == ([5, 9], [8])
 
 
 async def test_empty_batch_withdraws_the_hosts_that_expired_earlier(world: World):
@@ -82,8 +94,7 @@ async def test_empty_batch_withdraws_the_hosts_that_expired_earlier(world: World
 
 async def test_all_instances_of_a_closed_connection_go_in_one_change(world: World):
     provider, consumer = await world.connect(), await world.connect()
-    for port in range(1, 30):
-        await provider.register("web", port)
+    await provider.register_batch("web", range(1, 30))
     await consumer.subscribe("web")
 
     provider.transport.abort()

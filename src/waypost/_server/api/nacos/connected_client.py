@@ -114,6 +114,8 @@ class ConnectedClient(GrpcConnection):
         """
         self._sessions: dict[Principal | None, SessionId] = {}
         self._writes = WriteQueue()
+        self._offered: dict[int, NacosName] = {}
+        """The service of each registration that is in flight on the fast path, keyed by call."""
         self._standby: Standby | None = None
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
@@ -313,7 +315,14 @@ class ConnectedClient(GrpcConnection):
             case InstanceRequest():
                 name, host = request.name(), request.host()
                 session = await self._session_of(principal) if host.ephemeral else ""
-                await server.registrations.register(name, host, session, self.client_info.address)
+                # As in Nacos, a registration replaces the connection's other hosts in the service.
+                if server.registrations.holds_others(name, host, session):
+                    await server.registrations.replace_all(name, [host], session)
+                else:
+                    sender = self.client_info.address
+                    await server.registrations.register(name, host, session, sender)
+                if self._standby is not None and host.ephemeral:
+                    self._standby.forget_service(name, but={id_of(name, host)})
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(), request.instances or []
@@ -443,7 +452,14 @@ class ConnectedClient(GrpcConnection):
         session, host = self._sessions.get(principal), request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
-        commands = self._server.registrations.settled_commands(request.name(), host, session)
+        name, registrations = request.name(), self._server.registrations
+        if (
+            self._standby is not None
+            or name in self._offered.values()
+            or registrations.holds_others(name, host, session)
+        ):
+            return False
+        commands = registrations.settled_commands(name, host, session)
         if not commands:
             return False
         self._node.admit("register")
@@ -453,6 +469,7 @@ class ConnectedClient(GrpcConnection):
             principal.require(commands)
             principal.offer(commands, self, call)
         self._writes.offers += 1
+        self._offered[call] = name
         return True
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
@@ -462,11 +479,13 @@ class ConnectedClient(GrpcConnection):
             self.failed(request_id, error)
         else:
             self._in_flight -= 1
+            self._offered.pop(request_id, None)
             self._writes.offer_completed()
             self.respond(request_id, _REGISTERED)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
         self._in_flight -= 1
+        self._offered.pop(request_id, None)
         self._writes.offer_completed()
         self._refuse(request_id, InstanceRequest, error)
 

@@ -125,6 +125,18 @@ class Registrations:
         require(Deregister(service, id_of(name, host)))
         return record
 
+    def holds_others(self, name: NacosName, host: Host, session: SessionId) -> bool:
+        """Return True if the session may hold a different host in the same service."""
+        opened, services = self._node.catalog.sessions.find(session), (name.plain, name.hashed)
+        if opened is None or (name.plain not in opened.held and name.hashed not in opened.held):
+            return False
+        own_id, by_name = id_of(name, host), self._node.catalog.services.by_name
+        return any(
+            session.encode() in by_name[service].rows.get(instance_id, b"")
+            for service, instance_id in zip(opened.held[::2], opened.held[1::2], strict=True)
+            if service in services and instance_id != own_id and service in by_name
+        )
+
     def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
         """Return the commands that register an ephemeral host in a single write.
 
