@@ -304,8 +304,20 @@ def _has_xds(config: ServerConfig) -> bool:
 
 def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dict[str, AnyApi]":
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
+    from waypost._server.api.http_server.disabled import DisabledApi
+
     config, registry = context.config, context.registry
-    apis: dict[str, AnyApi] = {}
+    apis: dict[str, AnyApi] = {
+        "v1": DisabledApi(
+            registry.unfiltered,
+            "The Consul API is disabled. Start the node without '--without consul'.",
+        ),
+        "nacos": DisabledApi(
+            registry.unfiltered,
+            "The Nacos API is disabled. Install waypost[nacos], and start the node without "
+            "'--without nacos'.",
+        ),
+    }
     if _is_enabled(config, "agents"):
         from waypost._server.api.agents.mount import agents_apis
 

@@ -58,5 +58,5 @@ async def test_pretty_is_indented(server: Mounted) -> None:
 
 async def test_a_api_that_is_left_out_is_not_there() -> None:
     async with mounted(without={"consul"}) as server:
-        response = await server.request("/v1/status/leader", 404)
-        assert response.headers["content-type"] == "application/problem+json"
+        response = await server.request("/v1/kv/state", 501)
+        assert "--without consul" in response.text

@@ -88,7 +88,7 @@ async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
 async def test_the_api_can_be_closed():
     async with mounted(without={"nacos"}) as server:
         assert "nacos" not in server.server.addresses
-        await server.request("/nacos/v1/ns/operator/metrics", 404)
+        await server.request("/nacos/v1/cs/configs?dataId=a", 501)
 
 
 def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():
