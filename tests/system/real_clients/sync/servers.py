@@ -408,10 +408,11 @@ class Dubbo(Zookeeper):
 
 class Kubernetes(Server):
     scheme = "kubernetes"
+    PACKAGE = "kubernetes-server=1.34.3"
     SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 
     def __enter__(self) -> Self:
-        self.binary, here = from_conda("kube-apiserver", "kubernetes-server=1.34.3"), self.directory
+        self.binary, here = from_conda("kube-apiserver", self.PACKAGE), self.directory
         (here / "token").write_text("of-the-test")
         (here / "tokens.csv").write_text("of-the-test,admin,1,system:masters")
         subprocess.run(["openssl", "genrsa", "-out", here / "key"], check=True)
@@ -431,13 +432,27 @@ class Kubernetes(Server):
             "--bind-address=127.0.0.1 --advertise-address=127.0.0.1 --cert-dir=. "
             "--endpoint-reconciler-type=none --token-auth-file=tokens.csv "
             "--service-account-key-file=key --service-account-signing-key-file=key "
-            "--service-account-issuer=test"
+            "--service-account-issuer=test --service-cluster-ip-range=10.96.0.0/24,fd00:96::/112"
         )
         return [self.binary, *options.split()]
 
     def probe(self) -> None:
         self.request("GET", "/readyz")
         assert self.request("GET", "/api/v1/namespaces/default")
+
+    def controller(self) -> Program:
+        """Return the EndpointSlice controller, which derives the slices from Services and pods."""
+        cluster = {"server": str(self.http.base_url), "insecure-skip-tls-verify": True}
+        config = {
+            "current-context": "test",
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "test", "user": {"token": "of-the-test"}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        }
+        (self.directory / "kubeconfig").write_text(json.dumps(config))
+        binary = from_conda("kube-controller-manager", self.PACKAGE)
+        options = "--kubeconfig=../kubeconfig --controllers=endpointslice --leader-elect=false"
+        return Program(self.directory / "controller", [binary, *options.split(), "--secure-port=0"])
 
     def register(self, provider: Provider) -> None:
         body = {

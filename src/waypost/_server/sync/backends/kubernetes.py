@@ -4,6 +4,10 @@ Each synced instance is written as a separate EndpointSlice, with its metadata i
 Pods reach the instance through the Service with the same service name. The sync never creates or
 modifies that Service.
 
+The EndpointSlices of a Service are read together, because no single slice describes the Service. A
+slice omits the ports that its pods lack, and a dual-stack pod is in one slice per IP version. The
+EndpointSlice controller does not preserve the order of a Service's ports, so the order is ignored.
+
 Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 """
 
@@ -14,7 +18,7 @@ Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 import asyncio
 import ipaddress
 import re
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -49,6 +53,13 @@ _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
 _API_SERVER: Final = "kubernetes"
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_AUXILIARY: Final = re.compile(
+    r"\b(metrics?|prom(etheus)?|exporter|monitoring|telemetry|health(z|check)?|admin|management"
+    r"|debug|pprof)\b"
+)
+"""The words that Helm charts commonly use in the name of a port that is not meant for consumers."""
+_WEB: Final = re.compile(r"(kubernetes\.io/)?(https?|http2|h2c|grpc|wss?)(-.*)?")
+"""An ``appProtocol`` or a port name that denotes HTTP or gRPC, with an optional Istio suffix."""
 
 
 class KubernetesBackend(SingleWrites):
@@ -84,52 +95,91 @@ class KubernetesBackend(SingleWrites):
         try:
             while True:
                 listing = self._client.list(EndpointSlice, chunk_size=500)
+                slices = {_name_of(each): each async for each in listing}
+                grouped: dict[str, list[EndpointSlice]] = {}
+                for each in slices.values():
+                    grouped.setdefault(_service_of(each), []).append(each)
                 self.unreadable.clear()
-                slices = {_name_of(each): self._read(each) async for each in listing}
-                self.show_all(_merged(slices.values()))
+                entries = {name: self._read(name, group) for name, group in grouped.items()}
+                self.show_all(entry for each in entries.values() for entry in each)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LIST_EVERY_S):
-                        await self._watch(slices, listing.resourceVersion)
+                        await self._watch(slices, entries, listing.resourceVersion)
         finally:
             await self._client.close()
 
-    async def _watch(self, slices: dict[str, list[BackendEntry]], version: str | None) -> None:
+    async def _watch(
+        self,
+        slices: dict[str, EndpointSlice],
+        entries: dict[str, list[BackendEntry]],
+        version: str | None,
+    ) -> None:
+        """Apply each change to ``slices`` (by slice name) and ``entries`` (by Service name)."""
         async for kind, changed in self._client.watch(EndpointSlice, resource_version=version):
-            old = slices.pop(_name_of(changed), [])
-            new = [] if kind == "DELETED" else self._read(changed)
-            if new:
-                slices[_name_of(changed)] = new
-            names = {entry.instance.service for entry in old + new}
-            related = (
-                each for each in slices.values() if each and each[0].instance.service in names
-            )
-            self.show(old, _merged(related))
+            name = _name_of(changed)
+            before = slices.pop(name, changed)
+            self.unreadable.pop(name, None)
+            if kind != "DELETED":
+                slices[name] = changed
+            for service in {_service_of(before), _service_of(changed)}:
+                old = entries.pop(service, [])
+                group = [each for each in slices.values() if _service_of(each) == service]
+                if new := self._read(service, group):
+                    entries[service] = new
+                self.show(old, new)
 
-    def _read(self, found: EndpointSlice) -> list[BackendEntry]:
-        entries: list[BackendEntry] = []
-        with self.reading(_name_of(found)):
-            entries += self._entries_of(found)
-        return entries
+    def _read(self, service: str, slices: list[EndpointSlice]) -> list[BackendEntry]:
+        """Return the entries of one Service, with the ready entries last.
 
-    def _entries_of(self, found: EndpointSlice) -> list[BackendEntry]:
-        metadata = found.metadata or ObjectMeta()
-        service = (metadata.labels or {}).get(_SERVICE, _API_SERVER)
+        If an endpoint appears in several slices, the caller keeps the last entry, so a ready entry
+        takes precedence.
+        """
         if service == _API_SERVER:
             return []
-        ports = {each.name or "": each.port for each in found.ports or () if each.port}
-        port = ports.get(self._port_name) or next(iter(ports.values()), NO_PORT)
-        ports.pop("", None)
-        meta = msgspec.json.decode(
-            (metadata.annotations or {}).get(MARK, "{}"), type=dict[str, str]
-        )
         entries: list[BackendEntry] = []
-        for endpoint in found.endpoints or ():
-            host = endpoint.addresses[0]
-            instance = read_instance(service, f"{host}:{port}", host, port, meta)
-            instance = replace(instance, zone=endpoint.zone or "", ports=ports)
-            key = _name_of(found) if MARK in meta else instance.id
-            entries.append(BackendEntry(key, instance, _health_of(endpoint.conditions)))
+        originals: list[EndpointSlice] = []
+        for each in slices:
+            with self.reading(_name_of(each)):
+                if MARK in _meta_of(each):
+                    entries += self._copies_in(each)
+                elif each.endpoints:
+                    originals.append(each)
+        with self.reading(f"the Service {service}"):
+            entries += self._originals_in(originals) if originals else ()
+        return sorted(entries, key=lambda entry: entry.is_pickable)
+
+    def _originals_in(self, slices: list[EndpointSlice]) -> list[BackendEntry]:
+        offered = [port for each in slices for port in each.ports or () if port.port]
+        names = _main_port_names(offered, self._port_name)
+        entries: list[BackendEntry] = []
+        ipv4_pods: set[str] = set()
+        for each in sorted(slices, key=lambda each: each.addressType != "IPv4"):
+            with self.reading(_name_of(each)):
+                ports = _ports_of(each)
+                port = next((ports[name] for name in names if name in ports), None)
+                if port is None:
+                    raise Invalid(
+                        f"The endpoints have no port {names[0]!r}. Check the Service's targetPort."
+                    )
+                for endpoint in each.endpoints or ():
+                    pod = _pod_of(endpoint)
+                    if each.addressType == "IPv4":
+                        ipv4_pods.add(pod)
+                    elif pod and pod in ipv4_pods:
+                        continue
+                    entries.append(_entry_of(each, endpoint, port))
         return entries
+
+    def _copies_in(self, found: EndpointSlice) -> list[BackendEntry]:
+        ports = _ports_of(found)
+        if not ports:
+            raise Invalid("The EndpointSlice has no port. Delete the EndpointSlice.")
+        # A sync with a different ``port`` option may have written the slice. The main port is last.
+        port = ports.get("") or ports.get(self._port_name) or list(ports.values())[-1]
+        return [
+            replace(_entry_of(found, each, port), key=_name_of(found))
+            for each in found.endpoints or ()
+        ]
 
     def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
         instance = copy.instance
@@ -138,8 +188,14 @@ class KubernetesBackend(SingleWrites):
         address = ipaddress.ip_address(instance.host)
         if address.is_loopback or address.is_link_local or address.is_unspecified:
             raise Invalid("Kubernetes does not accept loopback or link-local addresses.")
+        if instance.port == NO_PORT:
+            raise Invalid("An EndpointSlice requires a port. Register the instance with a port.")
         ports = {name: port for name, port in instance.ports.items() if _LABEL.fullmatch(name)}
-        ports[self._port_name] = instance.port
+        # Leave the main port unnamed if the instance uses the configured name for another port.
+        is_taken = ports.get(self._port_name, instance.port) != instance.port
+        main_name = "" if is_taken else self._port_name
+        ports.pop(main_name, None)
+        ports[main_name] = instance.port
         meta = flat_meta(instance) | {ID_KEY: instance.id}
         conditions = EndpointConditions(
             ready=copy.is_pickable, terminating=copy.health == "draining"
@@ -162,7 +218,7 @@ class KubernetesBackend(SingleWrites):
         )
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
-        return self._entries_of(self._slice_of(copy))[0]
+        return self._copies_in(self._slice_of(copy))[0]
 
     async def put(self, copy: BackendEntry) -> None:
         with _refusals():
@@ -184,13 +240,66 @@ def _refusals(accept: int = 0) -> Generator[None]:
             raise Rejected(str(error)) from None
 
 
-def _merged(slices: Iterable[list[BackendEntry]]) -> list[BackendEntry]:
-    """Flatten the entries of several EndpointSlices into one list, with ready entries last.
+def _main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
+    """Return the name of the port that consumers call, or its names if it has several.
 
-    If an endpoint appears in several slices, the caller keeps the last entry, so a ready entry
-    takes precedence.
+    Raises:
+        Invalid: No port is suitable, or several ports are equally suitable.
     """
-    return sorted((entry for each in slices for entry in each), key=lambda entry: entry.is_pickable)
+    if not ports:
+        raise Invalid("The Service has no port. Add a port to the Service.")
+    names = ", ".join(sorted({each.name or "(unnamed)" for each in ports}))
+    if wanted:
+        ports = (
+            [each for each in ports if each.name == wanted]
+            or [each for each in ports if each.appProtocol == wanted]
+            or [each for each in ports if not each.name]
+        )
+        if not ports:
+            raise Invalid(
+                f"None of the ports ({names}) has the name or appProtocol {wanted!r}. Rename a "
+                "port, or change ?port= in the URL."
+            )
+    # Each rule narrows the choice, unless no port satisfies the rule.
+    ports = [each for each in ports if not _AUXILIARY.search(each.name or "")] or ports
+    ports = [each for each in ports if each.protocol in (None, "TCP")] or ports
+    ports = [each for each in ports if each.name == "http"] or ports
+    ports = [each for each in ports if _WEB.fullmatch(each.appProtocol or each.name or "")] or ports
+    chosen = sorted({each.name or "" for each in ports})
+    if len(chosen) > 1 and len({each.port for each in ports}) > 1:
+        raise Invalid(
+            f"The main port is ambiguous ({names}). Name one port 'http', or add ?port=NAME to "
+            "the URL."
+        )
+    return chosen
+
+
+def _entry_of(found: EndpointSlice, endpoint: Endpoint, port: int) -> BackendEntry:
+    host = endpoint.addresses[0]
+    instance = read_instance(_service_of(found), f"{host}:{port}", host, port, _meta_of(found))
+    ports = {name: number for name, number in _ports_of(found).items() if name}
+    instance = replace(instance, zone=endpoint.zone or "", ports=ports)
+    return BackendEntry(instance.id, instance, _health_of(endpoint.conditions))
+
+
+def _pod_of(endpoint: Endpoint) -> str:
+    """Return a key that is equal for all addresses of a pod, or "" if the pod is unknown."""
+    target = endpoint.targetRef
+    return (target and (target.uid or target.name)) or endpoint.hostname or ""
+
+
+def _ports_of(found: EndpointSlice) -> dict[str, int]:
+    return {each.name or "": each.port for each in found.ports or () if each.port}
+
+
+def _meta_of(found: EndpointSlice) -> dict[str, str]:
+    annotations = (found.metadata or ObjectMeta()).annotations or {}
+    return msgspec.json.decode(annotations.get(MARK, "{}"), type=dict[str, str])
+
+
+def _service_of(found: EndpointSlice) -> str:
+    labels: dict[str, str] = (found.metadata or ObjectMeta()).labels or {}
+    return labels.get(_SERVICE, _API_SERVER)
 
 
 def _name_of(found: EndpointSlice) -> str:
