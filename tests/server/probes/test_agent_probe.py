@@ -1,5 +1,7 @@
 """Tests for MCP health checks. ``tests/system/deploy`` covers the real SDK servers."""
 
+from random import Random
+
 import pytest
 
 from waypost import Check, Invalid
@@ -77,7 +79,8 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
         ({"repository": {"url": "https://example.com/a"}}, "`source`"),
         ({"icons": [{"src": "https://example.com/a", "sizes": "48x48"}]}, "sizes"),
         ({"remotes": [{"url": "http://["}]}, "server.json"),
-        ({"x": "x" * 30_000}, "the limit is 24576"),
+        ({"x": "x" * 140_000}, "the limit is 131072"),
+        ({"x": Random(1).randbytes(30_000).hex()}, "when compressed, but the limit is 24576"),
     ],
 )
 def test_a_wrong_description_is_refused_with_the_remedy(

@@ -9,7 +9,6 @@ Listings combine the paths in the description with the instance's address. A pro
 or load balancer replaces that address with the metadata key ``public_base_url``.
 """
 
-import json
 import re
 from collections.abc import Mapping
 from functools import lru_cache
@@ -19,7 +18,8 @@ from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
-from waypost._protocol.agents import mcp_messages, server_json
+from waypost._protocol.agents import agent_card, mcp_messages, server_json
+from waypost._protocol.agents.packing import compact_json, pack, unpack
 from waypost._protocol.health_checks import Check, protocol_of, validate_checks
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid
@@ -41,8 +41,10 @@ _CHUNK_CHARS: Final = 512
 
 Each chunk is stored in one metadata value, and metadata values are limited to this length.
 """
-DESCRIPTION_CHARS_MAX: Final = 48 * _CHUNK_CHARS
-"""The maximum length of a description.
+DESCRIPTION_CHARS_MAX: Final = 128 * 1024
+"""The maximum length of a description. This is three times the largest known ``server.json``."""
+_STORED_CHARS_MAX: Final = 48 * _CHUNK_CHARS
+"""The maximum length of a description as it is stored. A longer description is compressed.
 
 An instance may have 64 metadata pairs, so a limit of 48 chunks leaves 16 pairs for other uses.
 """
@@ -53,7 +55,11 @@ Deeply nested JSON could make an encoder or decoder exceed Python's recursion li
 """
 _CHUNK_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
 _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.-]*", re.ASCII)
-VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
+VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)[\w${][\w.+!@${}-]{0,254}", re.ASCII)
+"""An exact version, or a placeholder such as ``${VERSION}`` that a release script replaces."""
+_URL_VARIABLE: Final = re.compile(r"\{([\w-]+)\}")
+_URL_VARIABLES_MAX: Final = 8
+"""The maximum number of variables to replace in a URL. The limit bounds the size of the result."""
 
 
 class _Remote(msgspec.Struct, frozen=True, rename="camel"):
@@ -68,14 +74,22 @@ class _Remote(msgspec.Struct, frozen=True, rename="camel"):
     protocol_version: str = "1.0"
     tenant: str = ""
     headers: list[server_json.NamedInput] = []
+    variables: dict[str, dict[str, object]] | None = None
 
 
-class _Skill(msgspec.Struct, frozen=True):
+class _AdditionalInterface(msgspec.Struct, frozen=True):
+    url: str
+    transport: str = ""
+
+
+class _Skill(msgspec.Struct, frozen=True, rename="camel"):
     id: str
     name: str
     description: str = ""
     tags: list[str] = []
     examples: list[str] = []
+    input_modes: list[str] = []
+    output_modes: list[str] = []
 
 
 class Described(msgspec.Struct, frozen=True, rename="camel"):
@@ -104,13 +118,34 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
     # Agent fields from A2A 0.3
     url: str = ""
     preferred_transport: str = "JSONRPC"
+    additional_interfaces: list[_AdditionalInterface] = []
 
     @property
     def interfaces(self) -> list[_Remote]:
         """The agent's HTTP interfaces, in order of preference."""
         older = [_Remote(self.url, "", self.preferred_transport, "0.3")] if self.url else []
+        older += [
+            _Remote(each.url, "", each.transport, "0.3") for each in self.additional_interfaces
+        ]
         given = self.supported_interfaces or older
         return [each for each in given if each.protocol_binding in HTTP_BINDINGS]
+
+
+_FOREIGN_FIELDS: Final = {
+    "mcp": {"skills", "supportedInterfaces", "url", "preferredTransport", "additionalInterfaces"},
+    "a2a": {
+        "$schema",
+        "title",
+        "websiteUrl",
+        "repository",
+        "icons",
+        "_meta",
+        "packages",
+        "remotes",
+    },
+}
+"""The fields of ``Described`` that belong to the other protocol, and may therefore have any value.
+"""
 
 
 def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
@@ -126,10 +161,14 @@ def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
         if given is None:
             continue
         try:
-            text = json.dumps(dict(given), separators=(",", ":"))
+            fields = server_json.upgraded(given) if protocol == "mcp" else dict(given)
+            text = compact_json(fields)
         except (TypeError, ValueError, RecursionError) as error:
             raise _unreadable(protocol, error) from None
         read_description(protocol, text)
+        text = pack(text, _STORED_CHARS_MAX)
+        if len(text) > _STORED_CHARS_MAX:
+            raise _too_long(protocol, f"{len(text)} characters when compressed", _STORED_CHARS_MAX)
         chunks = re.findall(f".{{1,{_CHUNK_CHARS}}}", text)
         meta |= {f"{protocol}-{number}": chunk for number, chunk in enumerate(chunks)}
     return meta
@@ -142,7 +181,8 @@ def chunks_in(meta: Mapping[str, str]) -> dict[str, str]:
 
 def text_of(instance: Instance, protocol: AgentProtocol) -> str:
     """Return an instance's description as JSON text, or "" if it has none."""
-    return "".join(takewhile(bool, (instance.meta.get(f"{protocol}-{n}", "") for n in count())))
+    chunks = takewhile(bool, (instance.meta.get(f"{protocol}-{n}", "") for n in count()))
+    return unpack("".join(chunks))
 
 
 def description_of(instance: Instance, kind: AgentProtocol) -> dict[str, Any] | None:
@@ -171,8 +211,19 @@ def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
     Callers should use only the path and query of this URL, and take the host and port from the
     instance.
     """
-    urls = (each.url for each in described.remotes if each.type == "streamable-http")
-    return urlsplit(next(urls, mcp_path_of(instance) or "/mcp"))
+    remotes = (each for each in described.remotes if each.type == "streamable-http")
+    return urlsplit(next(map(_expanded_url, remotes), mcp_path_of(instance) or "/mcp"))
+
+
+def _expanded_url(remote: _Remote) -> str:
+    """Replace the variables in a remote's URL with their declared values."""
+    variables = remote.variables or {}
+    values = {name: each.get("value") or each.get("default") for name, each in variables.items()}
+    url = _URL_VARIABLE.sub(
+        lambda match: str(values.get(match[1]) or match[0]), remote.url, _URL_VARIABLES_MAX
+    )
+    # A leading variable, as in "{baseUrl}/mcp", stands for the scheme and host.
+    return url[match.end() :] if (match := _URL_VARIABLE.match(url)) else url
 
 
 def origin_of_instance(instance: Instance) -> str:
@@ -208,17 +259,18 @@ def read_description(protocol: AgentProtocol, text: str) -> Described:
         Invalid: The description is malformed or too long.
     """
     if len(text) > DESCRIPTION_CHARS_MAX:
-        raise Invalid(
-            f"The {protocol} description has {len(text)} characters as JSON, but the limit is "
-            f"{DESCRIPTION_CHARS_MAX}. Remove examples, and refer to icons by URL.",
-            field=protocol,
-        )
+        raise _too_long(protocol, f"{len(text)} characters as JSON", DESCRIPTION_CHARS_MAX)
     try:
         fields = msgspec.json.decode(text, type=dict[str, Any])
         _check_depth(fields, _DEPTH_MAX)
-        read = msgspec.convert({k: v for k, v in fields.items() if v is not None}, Described)
-        for each in (*read.remotes, *read.interfaces):
-            urlsplit(each.url)
+        foreign = _FOREIGN_FIELDS[protocol]
+        fields = {k: v for k, v in fields.items() if v is not None and k not in foreign}
+        if protocol == "a2a":
+            fields = without_nulls(fields)
+            msgspec.convert(fields, agent_card.ForwardedFields)
+        read = msgspec.convert(fields, Described)
+        for url in (*map(_expanded_url, read.remotes), *(each.url for each in read.interfaces)):
+            urlsplit(url)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise _unreadable(protocol, error) from None
     if protocol == "mcp" and not _SERVER_NAME.fullmatch(read.name):
@@ -236,6 +288,19 @@ def read_description(protocol: AgentProtocol, text: str) -> Described:
     return read
 
 
+def without_nulls(card: Description) -> dict[str, Any]:
+    """Return an agent card without the null fields of its skills and interfaces."""
+    cleaned = dict(card)
+    for name in ("skills", "supportedInterfaces", "additionalInterfaces"):
+        if name in card:
+            try:
+                items = msgspec.convert(card[name], list[dict[str, Any]])
+            except msgspec.ValidationError:
+                raise ValueError(f"`{name}` must be a list of objects") from None
+            cleaned[name] = [{k: v for k, v in each.items() if v is not None} for each in items]
+    return cleaned
+
+
 def _check_depth(value: object, left: int) -> None:
     if not left:
         raise ValueError(f"The JSON is nested more than {_DEPTH_MAX} levels deep")
@@ -243,6 +308,14 @@ def _check_depth(value: object, left: int) -> None:
         value = list(cast("Description", value).values())
     for each in cast("list[object]", value) if isinstance(value, list) else ():
         _check_depth(each, left - 1)
+
+
+def _too_long(protocol: AgentProtocol, size: str, limit: int) -> Invalid:
+    return Invalid(
+        f"The {protocol} description has {size}, but the limit is {limit}. Remove examples, and "
+        "refer to icons by URL.",
+        field=protocol,
+    )
 
 
 def _unreadable(protocol: AgentProtocol, error: Exception) -> Invalid:

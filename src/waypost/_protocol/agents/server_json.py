@@ -6,7 +6,9 @@ violates the schema, so a single bad registration would otherwise hide all other
 Source: ``server.schema.json`` of 2025-12-11, in github.com/modelcontextprotocol/registry.
 """
 
-from typing import Annotated, Any, Literal
+import re
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 from msgspec import Meta
@@ -47,7 +49,7 @@ class _PositionalArgument(Input, frozen=True, tag="positional"):
 
 class _Transport(msgspec.Struct, frozen=True):
     type: Literal["stdio", "streamable-http", "sse"]
-    url: Annotated[str, Meta(pattern=r"^https?://\S+\Z")] = ""
+    url: Annotated[str, Meta(pattern=r"^(https?://\S|\{\w+\})\S*\Z")] = ""
     headers: list[NamedInput] | None = None
 
     def __post_init__(self) -> None:
@@ -95,3 +97,34 @@ class Extensions(msgspec.Struct, frozen=True):
     of_publisher: dict[str, Any] | None = msgspec.field(
         name="io.modelcontextprotocol.registry/publisher-provided", default=None
     )
+
+
+def upgraded(server: Mapping[str, Any]) -> dict[str, Any]:
+    """Rename the snake_case fields of the 2025-07-09 schema to their current camelCase names."""
+    fields = dict(server)
+    if "website_url" in fields:
+        fields.setdefault("websiteUrl", fields.pop("website_url"))
+    for name in fields.keys() & {"packages", "remotes"}:
+        fields[name] = _renamed(fields[name])
+    if fields != server and "/2025-07-09/" in str(fields.get("$schema")):
+        del fields["$schema"]
+    return fields
+
+
+def _renamed(value: object, *, has_user_keys: bool = False) -> object:
+    if isinstance(value, list):
+        return [_renamed(each) for each in cast("list[object]", value)]
+    if not isinstance(value, dict):
+        return value
+    return {
+        key if has_user_keys else _camel_case(key): _renamed(
+            each, has_user_keys=key == "variables" and not has_user_keys
+        )
+        for key, each in cast("dict[str, object]", value).items()
+    }
+
+
+def _camel_case(name: str) -> str:
+    if not re.match(r"(registry|runtime|package|environment|file|is|value)_", name):
+        return name
+    return re.sub(r"_([a-z])", lambda match: match[1].upper(), name)

@@ -351,6 +351,26 @@ async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scene) -> None:
     assert card["url"] == card["supportedInterfaces"][0]["url"] == f"{replica.origin}/rpc"
 
 
+async def test_large_server_json_is_listed_in_full(scenario: Scene) -> None:
+    options = [{"name": f"OPTION_{n}", "description": "An option. " * 40} for n in range(100)]
+    package = {"registryType": "npm", "identifier": "clock", "transport": {"type": "stdio"}}
+    packages = [package | {"environmentVariables": options}]
+    await scenario.add(packages=packages)
+
+    (entry,) = (await scenario.get("/v0.1/servers"))["servers"]
+    assert entry["server"]["packages"] == packages
+
+
+async def test_card_keeps_additional_fields_and_loses_nulls(scenario: Scene) -> None:
+    extra = {"repository": "https://example.com/a.git", "icons": {"small": "a"}, "packages": 1}
+    skill = {"id": "plan", "name": "Plan", "description": None, "tags": [], "examples": None}
+    await scenario.add("planner", body={"a2a": AGENT | extra | {"skills": [skill]}})
+
+    card = await scenario.get("/a2a/planner/.well-known/agent-card.json")
+    assert {name: card[name] for name in extra} == extra
+    assert card["skills"] == [{"id": "plan", "name": "Plan", "description": "Plan", "tags": []}]
+
+
 async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
     replicas = [await scenario.add(), await scenario.add("planner", body={"a2a": AGENT})]
 

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from waypost._protocol.agents.descriptions import HTTP_BINDINGS
+from waypost._protocol.agents.descriptions import HTTP_BINDINGS, without_nulls
 from waypost._server.api.agents.listings import AgentReplica, Listing, reversed_domain
 from waypost._server.registry.auth.audit_log import time_text
 
@@ -47,7 +47,7 @@ def agent_card(listing: Listing) -> Card:
     """Build an A2A 1.0 agent card. A card registered in the 0.3 format keeps its legacy fields."""
     card: Card = {"capabilities": {}, "skills": []}
     card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
-    card |= listing.fields()
+    card |= without_nulls(listing.fields())
     # Remove the signatures, because they no longer match once the card's URLs are replaced.
     card.pop("signatures", None)
     card.pop("additionalInterfaces", None)
