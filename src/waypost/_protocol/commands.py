@@ -61,6 +61,34 @@ class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     incarnation: int = 0
 
 
+WHY_NOT_ENABLED: Final = "its Nacos client registered it as not enabled"
+"""The reason of the only drain that an override can suppress in later registrations."""
+
+
+class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The values that an operator has set for an instance. None keeps the provider's value."""
+
+    weight: float | None = None
+    enabled: bool | None = None
+    meta: dict[str, str] = {}
+    """The pairs that are added to the provider's metadata."""
+
+
+OverrideField = Literal["weight", "enabled", "meta"]
+
+
+class Override(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
+    """Set an operator's values, which outlive the instance's registration. The command returns 0.
+
+    The fields in ``reset`` are removed first, and ``values`` are then added to those that remain.
+    """
+
+    service: ServiceName
+    id: InstanceId
+    values: OperatorValues
+    reset: tuple[OverrideField, ...] = ()
+
+
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """Open a session on a node, or move an existing session to that node.
 
@@ -538,6 +566,7 @@ Command = (
     Register
     | Deregister
     | SetHealth
+    | Override
     | Attach
     | Detach
     | Suspect
@@ -554,7 +583,7 @@ Command = (
     | RaiseVersion
     | ActFor
 )
-SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3}
+SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3, Override: V3}
 """The cluster version that each command requires. Commands that are not listed are always allowed.
 """
 ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckCommand

@@ -77,6 +77,9 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("list", "/api/v1/watch"),
     ],
     "POST {one}/weight": [Attempt("change", f"{ONE}/weight", {"weight": 0})],
+    "GET {one}/override": [Attempt("see", f"{ONE}/override")],
+    "PUT {one}/override": [Attempt("change", f"{ONE}/override", {"enabled": False})],
+    "DELETE {one}/override": [Attempt("change", f"{ONE}/override")],
     "GET /api/v1/history": [
         Attempt("list", "/api/v1/history"),
         Attempt("see", "/api/v1/history?service=Orders"),

@@ -32,6 +32,8 @@ from waypost._protocol.commands import (
     OnService,
     OpenLockSession,
     Operation,
+    OperatorValues,
+    Override,
     PutCheck,
     PutIdentity,
     PutInvite,
@@ -71,6 +73,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     RegisterChecked: (RegisterChecked(Register(INSTANCE), ()), {"register orders"}),
     Deregister: (Deregister("orders", "o-1"), {"register orders", "operate orders"}),
     SetHealth: (SetHealth("orders", "o-1", "draining"), {"register orders", "operate orders"}),
+    Override: (Override("orders", "o-1", OperatorValues(0)), {"register orders", "operate orders"}),
     PutCheck: (PutCheck("orders", "o-1", "", CHECK), {"register orders", "operate orders"}),
     DropCheck: (DropCheck("orders", "o-1", "", "c"), {"register orders", "operate orders"}),
     ReportCheck: (

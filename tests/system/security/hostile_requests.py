@@ -101,6 +101,9 @@ _REST = {
     f"POST {_ONE}/drain": _bodies({"deadline": 0}),
     f"POST {_ONE}/undrain": _PLAIN,
     f"POST {_ONE}/weight": _bodies({"weight": 5e-324}, {"weight": 1e308}),
+    f"PUT {_ONE}/override": _bodies({"enabled": False}, {"meta": {"nacos.alias": "orders"}}),
+    f"GET {_ONE}/override": _PLAIN,
+    f"DELETE {_ONE}/override": _PLAIN,
     f"PUT {_ONE}/checks/{{check}}": _bodies(
         {"kind": "alias", "target": f"odd/{ID}", "interval": 1}, {"kind": "ttl", "ttl": 0.05}
     ),

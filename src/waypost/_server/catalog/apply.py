@@ -30,6 +30,7 @@ from waypost._protocol.commands import (
     LogBatch,
     OpenLockSession,
     Outcome,
+    Override,
     Part,
     PutCheck,
     PutIdentity,
@@ -63,6 +64,7 @@ from waypost._server.catalog import (
     leases,
     lock_sessions,
     nodes,
+    overrides,
     speedups,
     transactions,
     trust,
@@ -83,6 +85,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
         if batch.stamp_ms // EXPIRY_MS > catalog.now_ms // EXPIRY_MS and catalog.version >= V3:
             catalog.origins.expire(index)
         catalog.now_ms = batch.stamp_ms
+    if catalog.overrides.gone:
+        overrides.expire(catalog)
     if batch.wall_ms and catalog.version >= V3:
         catalog.wall_ms = batch.wall_ms
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
@@ -160,6 +164,7 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     Register: instance_commands.register,
     RegisterChecked: instance_commands.register_checked,
     SetHealth: instance_commands.set_health,
+    Override: overrides.override,
     Deregister: instance_commands.deregister,
     ReapCheck: instance_commands.reap_check,
     Attach: leases.attach,

@@ -33,6 +33,7 @@ from waypost._protocol.identities import (
     Identity,
 )
 from waypost._protocol.versions import V3
+from waypost._server.catalog import overrides
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
@@ -115,7 +116,8 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
         catalog.origins.drop_outcomes(name)
     _changed(catalog)
     before = catalog.services.instance_count
-    for kind, thing_id in catalog.owners.release_all(name):
+    things = catalog.owners.release_all(name)
+    for kind, thing_id in things:
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(thing_id))
         elif service := catalog.services.by_name.get(kind):
@@ -123,6 +125,7 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     beginning = session_of(name, "")
     for session_id in sorted(s.id for s in catalog.sessions if s.id.startswith(beginning)):
         detach(catalog, Detach(session_id))
+    overrides.drop_unused(catalog, things)
     return before - catalog.services.instance_count
 
 

@@ -22,6 +22,7 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.health_checks import worst
+from waypost._server.catalog import overrides
 from waypost._server.catalog.checks import (
     CHECKS_MAX,
     instance_gone,
@@ -32,6 +33,7 @@ from waypost._server.catalog.checks import (
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
+from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, unknown_service
 from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
@@ -60,6 +62,17 @@ WHY_DEREGISTERED = "deregistered"
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
+    key = command.instance.service, command.instance.id
+    layer = catalog.overrides.layers.get(key)
+    if layer is None:
+        return _register(catalog, command)
+    outcome = _register(catalog, overridden(command, layer.values))
+    if not isinstance(outcome, Refused):
+        overrides.note_registered(catalog, key, command)
+    return outcome
+
+
+def _register(catalog: Catalog, command: Register) -> Outcome:
     given = command.instance
     service = catalog.services.by_name.get(given.service)
     if service is None:
@@ -143,7 +156,7 @@ def _register_again(
         if is_unchanged and is_same_session and why == before.why and not before.suspect:
             return incarnation
     if not is_same_session and before.session:
-        catalog.applied.superseded.append((before, incarnation))
+        catalog.applied.superseded.append((overrides.as_provided(catalog, before), incarnation))
     record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
     catalog.services.put(service, before, record)
     if session is not None:
@@ -184,11 +197,16 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
     states = known_states(catalog, key, command.checks)
+    provided, layer = given, catalog.overrides.layers.get(key)
+    if layer is not None:
+        given = overridden(given, layer.values)
     of_node = checks.of_node(instance.node)
     health, why = worst(given.health, given.why, (*states, *of_node))
-    incarnation = register(catalog, replace(given, health=health, why=why))
+    incarnation = _register(catalog, replace(given, health=health, why=why))
     if isinstance(incarnation, Refused):
         return incarnation
+    if layer is not None:
+        overrides.note_registered(catalog, key, provided)
     record = catalog.services.record(key)
     if record.health == "draining":
         declared = CheckedInstance("draining", record.why, states)
@@ -205,8 +223,11 @@ def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
     service, before = found
     health, why, since_ms = command.health, command.why, catalog.now_ms
     instance = before.instance
+    key = instance.service, instance.id
+    if (layer := catalog.overrides.layers.get(key)) is not None:
+        shown = overrides.note_health(catalog, layer, command)
+        health, why = shown.health, shown.why
     if catalog.checks.instances:
-        key = instance.service, instance.id
         health, why = catalog.checks.declare(key, instance.node, health, why)
     if health == before.health:
         if why == before.why:
@@ -251,6 +272,8 @@ def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) ->
         catalog.revision,
     )
     catalog.services.remove(service, last)
+    if catalog.overrides.layers:
+        overrides.note_removed(catalog, (service.name, record.instance.id))
     if catalog.owners.owned:
         catalog.owners.release((service.name, record.instance.id))
     if record.instance.node or catalog.checks.revisions:

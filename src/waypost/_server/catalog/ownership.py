@@ -27,6 +27,7 @@ from waypost._protocol.commands import (
     OnService,
     OpenLockSession,
     Outcome,
+    Override,
     PutCheck,
     PutKey,
     PutNode,
@@ -39,7 +40,8 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, covers
 from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.ownership import NODE, OwnerTable, Share, Thing
+from waypost._server.catalog.tables.overrides import NO_VALUES
+from waypost._server.catalog.tables.ownership import NODE, OwnerTable, Share, Thing, override_thing
 from waypost.model import Instance
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
@@ -198,6 +200,11 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
                 for put in puts
                 if isinstance(put, PutKey)
             }
+        case Override():
+            values, key = catalog.overrides.values_after(command), (command.service, command.id)
+            share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
+            # Removing a value must succeed even if the identity has reached its quota.
+            return {} if command.values == NO_VALUES else {override_thing(key): share}
         case Attach():
             return {(SESSION, command.session): Share(name, bytes=_ROW_BYTES)}
         case OpenLockSession():

@@ -5,6 +5,7 @@ command, so it gives the same result on every node. If a command does not name t
 that it affects, the grant must cover all of them.
 """
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
@@ -28,6 +29,7 @@ from waypost._protocol.commands import (
     OnService,
     OpenLockSession,
     Operation,
+    Override,
     PutCheck,
     PutKey,
     PutNode,
@@ -57,6 +59,7 @@ The id is formatted as a UUID, and the hash is stored in the UUID's last group, 
 """
 _ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
 """The metadata keys whose values are comma-separated aliases for an instance's service name."""
+_MCP_KEY: Final = re.compile(r"mcp-[0-9]+")
 
 
 class OperationDenied(Denied):
@@ -136,6 +139,7 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     Register: "register {}",
     Deregister: "deregister instances of {}",
     SetHealth: "change the health of {}",
+    Override: "override the weight, state or metadata of {}",
     Attach: "open or renew this session",
     Detach: "end this session",
     PutCheck: "set the health checks of {}",
@@ -191,6 +195,18 @@ def _may_register(identity: Identity, command: Register) -> bool:
         covers(patterns, instance.service)
         and (not instance.meta or all(covers(patterns, alias) for alias in _aliases(instance)))
         and (not command.session or _may_use_session(identity, command.session))
+    )
+
+
+def _may_override(identity: Identity, command: Override) -> bool:
+    """Return True if the identity may set the values. Metadata needs the grant to register."""
+    grants, meta = identity.grants, command.values.meta
+    if not meta:
+        return _may_change(grants, command.service)
+    # These keys can publish the instance under another name, which depends on the provider's keys.
+    may_rename = any(key in _ALIASES or _MCP_KEY.fullmatch(key) for key in meta)
+    return (
+        covers_all(grants.register, "") if may_rename else covers(grants.register, command.service)
     )
 
 
@@ -315,6 +331,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     ),
     Deregister: lambda who, command: _may_change(who.grants, command.service),
     SetHealth: lambda who, command: _may_change(who.grants, command.service),
+    Override: _may_override,
     Attach: lambda who, command: _may_use_session(who, command.session),
     Detach: _may_end_session,
     PutCheck: _may_set_check,

@@ -27,6 +27,8 @@ payload is a positional MessagePack array whose first element is the frame kind:
     23 Latest   [23, history floor revision, history floor time, [entry changes, ...]]
     24 Version  [24, cluster version, wall_ms (omitted if unknown)]
     9 Arrivals  [9, [[node, [revision, [service, ...]]], ...]]
+    33 Layers   [33, [[[service, id], [operator's values, provider's values or nil]], ...]]
+    34 Gone     [34, [[[service, id], time at which the overridden instance was removed], ...]]
     32 Mark     [32, revision at which windows last expired]
 
 The frames appear in this order:
@@ -36,7 +38,7 @@ The frames appear in this order:
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
-6. Checked, Checks, Nodes, Revisions and Arrivals.
+6. Checked, Checks, Nodes, Revisions, Arrivals, Layers and Gone.
 7. The history, which consists of Block frames and one Latest.
 
 At cluster version 1, a snapshot has version 7 and no Version frame, so that older builds can load
@@ -76,6 +78,7 @@ from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
+from waypost._server.catalog.tables.overrides import Layer
 from waypost._server.catalog.tables.ownership import Share, Thing
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
@@ -198,6 +201,14 @@ class _Arrivals(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     rows: list[tuple[NodeName, Arrivals]]
 
 
+class _Layers(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
+    rows: list[tuple[InstanceKey, Layer]]
+
+
+class _Gone(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
+    rows: list[tuple[InstanceKey, int]]
+
+
 class _Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """The header of the key-value section, with its revisions, row counts and events."""
 
@@ -251,7 +262,7 @@ class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, omit_defaul
     wall_ms: int = 0
 
 
-_CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals
+_CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Owned
 _Payload = (
@@ -357,6 +368,9 @@ def _captured(
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
     arrivals = nodes.arrivals.copy()
+    layers, gone = catalog.overrides.layers.copy(), catalog.overrides.gone.copy()
+    check_rows = len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals)
+    check_rows += len(layers) + len(gone)
     head = _SnapshotHead(
         MAGIC,
         version,
@@ -368,7 +382,7 @@ def _captured(
         len(catalog.sessions),
         len(origins),
         has_keyspace,
-        len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals),
+        check_rows,
         checks.revision,
         nodes.revision,
     )
@@ -382,6 +396,8 @@ def _captured(
         _service_frames(services),
         _check_frames(checked, of_nodes, entries, revisions),
         map(_Arrivals, _batches(arrivals.items())),
+        map(_Layers, _batches(layers.items(), _CHECKED_PER_FRAME)),
+        map(_Gone, _batches(gone.items())),
         _history_frames(catalog.history) if with_history else (),
     )
 
@@ -725,6 +741,10 @@ class _Loader:
                 checks.revisions.update(payload.rows)
             case _Arrivals():
                 nodes.arrivals.update(payload.rows)
+            case _Layers():
+                self._catalog.overrides.layers.update(payload.rows)
+            case _Gone():
+                self._catalog.overrides.gone.update(payload.rows)
 
     def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
         keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions

@@ -19,6 +19,7 @@ from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.catalog.tables.keys import KeyTable
 from waypost._server.catalog.tables.lock_sessions import LockSessionTable
 from waypost._server.catalog.tables.nodes import NodeTable
+from waypost._server.catalog.tables.overrides import OverrideTable
 from waypost._server.catalog.tables.ownership import OwnerTable
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable, key_of
 from waypost._server.catalog.tables.sessions import Session, SessionTable, held_by
@@ -121,6 +122,7 @@ class Catalog:
         self.sessions = SessionTable()
         self.checks = CheckTable()
         self.nodes = NodeTable()
+        self.overrides = OverrideTable()
         self.keys = KeyTable()
         self.lock_sessions = LockSessionTable()
         self.events = EventLog()
@@ -290,6 +292,7 @@ class Catalog:
         copy.services, copy.sessions = self.services.overlaid(), self.sessions
         copy.identities, copy.trust = self.identities, self.trust
         copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()
+        copy.overrides = self.overrides.overlaid()
         return copy
 
 

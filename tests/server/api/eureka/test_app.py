@@ -423,6 +423,16 @@ async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
     await server.request(ONE, method="PUT")
 
 
+async def test_catalog_override_outlives_registrations_until_removed(server: Mounted) -> None:
+    await register(server, instanceId="a")
+    path = "/api/v1/services/orders/instances/a/override"
+    await server.request(path, method="PUT", json={"enabled": False})
+    await register(server, instanceId="a")
+    assert server.server.node.catalog.services.record(("orders", "a")).health == "draining"
+    await server.request(path, method="DELETE")
+    assert server.server.node.catalog.services.record(("orders", "a")).health == "passing"
+
+
 async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted) -> None:
     for name in ("a", "b", "c"):
         await register(server, instanceId=name)

@@ -63,6 +63,37 @@ async def test_a_script_drains_a_connected_instance_which_keeps_its_session(worl
     assert world.records("web")[0].session == before.session
 
 
+async def test_operator_values_outlive_a_restart_until_removed(world: World):
+    provided = WEB | {"enabled": False, "metadata": '{"protocol":"dubbo"}'}
+    await world.http("POST /v1/ns/instance", **provided)
+    await world.http("PUT /v1/ns/instance", **WEB, metadata='{"old":"1"}')
+    await world.http("PUT /v1/ns/instance", **WEB, enabled=True, weight=5, metadata='{"a":"b"}')
+    await world.http("DELETE /v1/ns/instance", **WEB)
+    await world.http("POST /v1/ns/instance", **provided)
+
+    host = await world.http("GET /v1/ns/instance", **WEB)
+    assert (host["enabled"], host["weight"]) == (True, 5)
+    assert host["metadata"] == {"protocol": "dubbo", "a": "b"}
+    path = f"/api/v1/services/web/instances/{world.records('web')[0].instance.id}/override"
+    shown = (await world.server.request(path)).json()
+    assert shown == {"weight": 5, "enabled": True, "meta": {"a": "b"}}
+
+    await world.server.request(path, method="DELETE")
+    host = await world.http("GET /v1/ns/instance", **WEB)
+    assert (host["enabled"], host["weight"], host["metadata"]) == (False, 1, {"protocol": "dubbo"})
+
+
+async def test_put_changes_the_record_before_cluster_version_3(world: World):
+    catalog = world.server.server.node.catalog
+    catalog.version = 2
+    await world.http("POST /v1/ns/instance", **WEB)
+    for enabled, weight in ((False, 2), (True, 3)):
+        await world.http("PUT /v1/ns/instance", **WEB, enabled=enabled, weight=weight)
+        host = await world.http("GET /v1/ns/instance", **WEB)
+        assert (host["enabled"], host["weight"]) == (enabled, weight)
+    assert not catalog.overrides.layers
+
+
 async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_other(world: World):
     async def health_after(seconds: int) -> list[bool]:
         for _ in range(seconds):

@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from waypost._protocol.commands import Deregister, SetHealth
+from waypost._protocol.commands import Deregister, OperatorValues, SetHealth
 from waypost._protocol.wire import Resolve
 from waypost._server.api.eureka.catalog_view import (
     GZIP,
@@ -37,6 +37,7 @@ from waypost._server.api.http_server.app import AsgiResponse, ChunkedResponse, H
 from waypost._server.api.http_server.errors import BodyTooLarge, UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_body
 from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.catalog.tables.overrides import WHY_OPERATOR
 from waypost._server.interop.eureka.bodies import (
     WHY_OWN_DRAIN,
     WHY_UNKNOWN,
@@ -194,7 +195,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         instance = instance_of(info)
         await self.reads.make_fresh(_LATEST)
         before = self._declared(instance.service, instance.id)
-        override = override_of(*before)
+        # The catalog maintains an operator's flag. A copy in the registration would outlive it.
+        override = "UNKNOWN" if before[1] == WHY_OPERATOR else override_of(*before)
         health, why = overridden(
             info.status, info.overridden if override == "UNKNOWN" else override
         )
@@ -260,7 +262,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _merge_metadata(self, request: Request, app: str, instance: str) -> AsgiResponse:
         pairs = own_meta(_query(request))
-        await self.registry.merge_meta(service_of(app), id_of(instance), pairs)
+        await self.registry.override(service_of(app), id_of(instance), OperatorValues(meta=pairs))
         return Response()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:

@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
+from waypost._protocol.commands import OperatorValues
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._server.api.http_server.app import (
@@ -39,7 +40,8 @@ from waypost._server.api.nacos.logins import (
 from waypost._server.api.nacos.parameters import NacosParameters, read_parameters
 from waypost._server.api.nacos.payloads import NoConfig, NotServed, message_of
 from waypost._server.api.nacos.registrations import Registrations
-from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
+from waypost._server.catalog.tables.services import key_of
+from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, meta_of, timeouts_ms
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.chunking import cooperatively
@@ -53,6 +55,7 @@ from waypost.errors import (
     UnknownService,
     WaypostError,
 )
+from waypost.model._limits import WEIGHT_MAX
 
 _Route = Route[Callable[[NacosParameters], Awaitable[object]]]
 _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
@@ -370,7 +373,11 @@ class NacosApi(HttpApi[_Route]):
             if not (host := given.host()).enabled or host.weight == 0:
                 await self._registrations.withdraw(name, host)
             raise _unknown(given)
-        await self._registrations.update(name, before, given.host(host_of(name, before)))
+        enabled = given.enable if given.enabled is None else given.enabled
+        weight = None if given.weight is None else min(given.weight, float(WEIGHT_MAX))
+        values = OperatorValues(weight, enabled, meta_of(given.host()))
+        # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
+        await self.registry.override(*key_of(before), values, ("meta",) if given.metadata else ())
         return "ok"
 
     async def _beat(self, given: NacosParameters) -> object:

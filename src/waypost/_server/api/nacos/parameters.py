@@ -84,8 +84,8 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     def name(self) -> NacosName:
         return read_name(self.namespace_id, self.group_name, self.service_name)
 
-    def host(self, before: Host | None = None) -> Host:
-        """Build the host that the parameters describe, taking omitted values from ``before``."""
+    def host(self) -> Host:
+        """Build the host that the parameters describe."""
         if self.beat:
             beat = _decode("beat", self.beat, Beat)
             pairs = _as_texts(beat.metadata)
@@ -99,17 +99,16 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
         if not self.ip or not self.port:
             field = "port" if self.ip else "ip"
             raise Invalid(f"The {field} parameter is required.", field=field)
-        before = before or Host(self.ip, self.port)
         enabled = self.enable if self.enabled is None else self.enabled
         return Host(
             ip=self.ip,
             port=self.port,
-            weight=before.weight if self.weight is None else self.weight,
+            weight=1.0 if self.weight is None else self.weight,
             healthy=self.healthy,
-            enabled=before.enabled if enabled is None else enabled,
+            enabled=enabled is not False,
             ephemeral=self.ephemeral,
             cluster_name=self.cluster_name or self.cluster,
-            metadata=_read_metadata(self.metadata) if self.metadata else before.metadata,
+            metadata=_read_metadata(self.metadata) if self.metadata else None,
         )
 
 

@@ -264,24 +264,21 @@ class Registrations:
         remove = Deregister(*key_of(record), record.instance.incarnation)
         await self._registry.write([take_over, remove])
 
-    async def update(
-        self, name: NacosName, before: Record, host: Host, *, is_by_operator: bool = True
-    ) -> None:
-        """Update a host's weight, metadata and enabled flag, keeping its session or lease."""
+    async def _update_connected(self, name: NacosName, before: Record, host: Host) -> None:
+        """Update a provider's weight, metadata and enabled flag, keeping its session."""
         held = before.instance
+        instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
+        health, why = self._node.catalog.declared(before)
         # Check the permission first, so that an unauthorized request fails even if it changes
         # nothing.
         require(SetHealth(held.service, held.id, "passing"))
-        instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
-        health, why = self._node.catalog.declared(before)
         commands: list[Command] = []
         if instance != held:
             commands.append(Register(instance, before.session, health, why))
-        if host.enabled and health == "draining" and (is_by_operator or why == WHY_DISABLED):
+        if host.enabled and (health, why) == ("draining", WHY_DISABLED):
             commands.append(SetHealth(held.service, held.id, "passing"))
-        elif not host.enabled and (is_by_operator or health != "draining"):
-            why = "disabled through the Nacos API" if is_by_operator else WHY_DISABLED
-            commands.append(SetHealth(held.service, held.id, "draining", why))
+        elif not host.enabled and health != "draining":
+            commands.append(SetHealth(held.service, held.id, "draining", WHY_DISABLED))
         if commands:
             await self._write(commands)
 
@@ -310,7 +307,7 @@ class Registrations:
             # The instance was registered over a gRPC connection that is still open. Leave the
             # instance in that connection's session. A lease would expire, because the gRPC client
             # does not send heartbeats.
-            await self.update(name, before, host, is_by_operator=False)
+            await self._update_connected(name, before, host)
             return
         checks: tuple[Check, ...] | None = None
         _, suspect_ms, ttl_ms = (

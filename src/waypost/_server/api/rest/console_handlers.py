@@ -6,12 +6,12 @@ from datetime import UTC, datetime
 from functools import cache
 from importlib import resources
 from itertools import islice
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, get_args
 
 import msgspec
 from starlette.responses import Response
 
-from waypost._protocol.commands import DropKey, PutKey
+from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
 from waypost._protocol.timestamps import parse_time
@@ -56,9 +56,17 @@ class PastInstances(msgspec.Struct, frozen=True):
 
 
 class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A new weight for an instance, or null if the weight is unknown."""
+    """A new weight for an instance, or null to restore the provider's weight."""
 
     weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None
+
+
+class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An operator's values for an instance. A null value leaves the provider's value in effect."""
+
+    weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None = None
+    enabled: bool | None = None
+    meta: dict[str, str] = {}
 
 
 class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -179,7 +187,24 @@ async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
-    return json_response(Done(await call.registry.set_weight(call.service, call.id, body.weight)))
+    values = OperatorValues(body.weight)
+    return json_response(
+        Done(await call.registry.override(call.service, call.id, values, ("weight",)))
+    )
+
+
+async def get_override(call: Call, body: None) -> Response:  # noqa: ARG001
+    values = call.registry.override_of(call.service, call.id)
+    return json_response(OverrideBody(values.weight, values.enabled, values.meta))
+
+
+async def put_override(call: Call, body: OverrideBody) -> Response:
+    values, fields = OperatorValues(body.weight, body.enabled, body.meta), get_args(OverrideField)
+    return json_response(Done(await call.registry.override(call.service, call.id, values, fields)))
+
+
+async def drop_override(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await put_override(call, OverrideBody())
 
 
 async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001

@@ -153,6 +153,28 @@ _CONSOLE_OPERATIONS: Final = (
         body=console.WeightBody,
         responses={200: Done},
     ),
+    Operation(
+        method="GET",
+        path=f"{_INSTANCE}/override",
+        handler=console.get_override,
+        summary="Get an operator's values for an instance",
+        responses={200: console.OverrideBody},
+    ),
+    Operation(
+        method="PUT",
+        path=f"{_INSTANCE}/override",
+        handler=console.put_override,
+        summary="Replace an operator's values for an instance",
+        body=console.OverrideBody,
+        responses={200: Done},
+    ),
+    Operation(
+        method="DELETE",
+        path=f"{_INSTANCE}/override",
+        handler=console.drop_override,
+        summary="Remove an operator's values for an instance",
+        responses={200: Done},
+    ),
 )
 OPERATIONS: Final = (
     Operation(

@@ -3,7 +3,7 @@
  *
  * The functions mirror those with the same names in catalog/instances.py. Each one handles only the
  * simple case, and otherwise calls `in_python` before it modifies anything. Refusals, takeovers,
- * checks and new services are therefore implemented only in Python.
+ * checks, overrides and new services are therefore implemented only in Python.
  */
 #include "extension.h"
 
@@ -15,6 +15,7 @@ typedef struct {
     PyObject *run_encoded; /* Runs one command in Python: (catalog, bytes) -> outcome. */
     PyObject *services, *by_name, *changes, *author; /* The ServiceTable and its fields. */
     PyObject *checked;                               /* CheckTable.instances */
+    PyObject *layers;                                /* OverrideTable.layers */
     PyObject *revision_object;
     uint64_t revision, now_ms;
 } Catalog;
@@ -25,6 +26,7 @@ static PyObject *attribute(PyObject *object, PyObject *name) {
 
 static bool open_catalog(PyObject *object, Catalog *catalog) {
     OWNED *checks = attribute(object, names.checks);
+    OWNED *overrides = attribute(object, names.overrides);
     OWNED *now_ms = attribute(object, names.now_ms);
     catalog->object = object;
     catalog->services = attribute(object, names.services);
@@ -32,6 +34,7 @@ static bool open_catalog(PyObject *object, Catalog *catalog) {
     catalog->changes = attribute(catalog->services, names.changes);
     catalog->author = attribute(catalog->services, names.author);
     catalog->checked = attribute(checks, names.instances);
+    catalog->layers = attribute(overrides, names.layers);
     catalog->revision_object = attribute(object, names.revision);
     if (PyErr_Occurred())
         return false;
@@ -46,6 +49,7 @@ static void close_catalog(Catalog *catalog) {
     Py_XDECREF(catalog->changes);
     Py_XDECREF(catalog->author);
     Py_XDECREF(catalog->checked);
+    Py_XDECREF(catalog->layers);
     Py_XDECREF(catalog->revision_object);
 }
 
@@ -205,24 +209,27 @@ static PyObject *deregister(const Catalog *catalog, const Command *command, cons
     return change(catalog, place, names.down, record) ? PyLong_FromLong(0) : NULL;
 }
 
-/* Return 1 if the instance or its node has a check, 0 if not, and -1 on error. */
-static int has_checks(const Catalog *catalog, const Place *place) {
-    if (PyDict_Size(catalog->checked) == 0)
+/* Return 1 if a table has an entry for the instance, 0 if not, and -1 on error. */
+static int is_in(PyObject *table, const Place *place) {
+    if (PyDict_Size(table) == 0)
         return 0;
     OWNED *key = PyTuple_Pack(2, place->name, place->id);
-    return key ? PyDict_Contains(catalog->checked, key) : -1;
+    return key ? PyDict_Contains(table, key) : -1;
 }
 
 static PyObject *run(const Catalog *catalog, const Command *command) {
     OWNED_PLACE place = {0};
     if (!find_place(catalog->by_name, &command->instance, &place))
         return NULL;
+    int is_overridden = place.service ? is_in(catalog->layers, &place) : 0;
+    if (is_overridden)
+        return is_overridden < 0 ? NULL : in_python(catalog, command);
     if (place.service && !place.row && command->tag == REGISTER)
         return register_new(catalog, command, &place);
     Record record;
     if (!place.row || !read_record(place.row_bytes, &record))
         return in_python(catalog, command);
-    int is_checked = has_checks(catalog, &place);
+    int is_checked = is_in(catalog->checked, &place);
     if (is_checked < 0)
         return NULL;
     uint64_t named = command->instance.incarnation;

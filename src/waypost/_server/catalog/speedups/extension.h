@@ -18,7 +18,8 @@ static inline void release_ref(PyObject **object) { Py_XDECREF(*object); }
 // clang-format off
 #define EACH_NAME(DO) \
     DO(author) DO(by_name) DO(captures) DO(changed) DO(changes) DO(checks) DO(down) DO(find) \
-    DO(hold) DO(instance_count) DO(instances) DO(keep) DO(next_serial) DO(now_ms) \
+    DO(hold) DO(instance_count) DO(instances) DO(keep) DO(layers) DO(overrides) \
+    DO(next_serial) DO(now_ms) \
     DO(owned) DO(owners) DO(revision) DO(rows) DO(services) DO(sessions) DO(up)
 // clang-format on
 #define DECLARE(name) PyObject *name;

@@ -7,6 +7,7 @@ import msgspec
 from waypost._protocol.commands import Refused
 from waypost._protocol.identities import Quota
 from waypost.errors import Rejected
+from waypost.model import InstanceKey
 
 Thing = tuple[str, str]
 """The identifier of a resource that counts toward a quota.
@@ -16,6 +17,12 @@ identified by (kind, id).
 """
 NODE: Final = "\0node"
 """The kind of a node, whose usage includes its entry and its own checks."""
+OVERRIDE: Final = "\0override"
+
+
+def override_thing(key: InstanceKey) -> Thing:
+    """Return the identifier of an instance's override. An instance id contains no slash."""
+    return OVERRIDE, "/".join(key)
 
 
 class Share(msgspec.Struct, array_like=True, gc=False):

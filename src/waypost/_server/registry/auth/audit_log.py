@@ -26,7 +26,15 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.commands import Command, Operation, Outcome, Refused, Register, Transact
+from waypost._protocol.commands import (
+    Command,
+    Operation,
+    Outcome,
+    Override,
+    Refused,
+    Register,
+    Transact,
+)
 from waypost._protocol.identities import Grants
 from waypost._protocol.json_views import AUDIT_GAPS
 from waypost._protocol.problems import NodeProblem
@@ -328,6 +336,11 @@ def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
     fields: dict[str, Any] = {"what": _STORED_NAMES.get(name, name)}
     if isinstance(command, Transact):
         fields["operations"] = [_describe(each, 0) for each in command.operations]
+    elif isinstance(command, Override):
+        values = command.values  # Metadata values may contain secrets, so log only the keys.
+        named = {"weight": values.weight, "enabled": values.enabled, "meta": [*values.meta] or None}
+        named["reset"] = [*command.reset] or None
+        fields |= {field: value for field, value in named.items() if value is not None}
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)

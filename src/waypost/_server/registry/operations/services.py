@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, SnapshotMeta
 from waypost._consensus.storage.snapshots import backup
@@ -23,12 +22,16 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     Detach,
+    OperatorValues,
+    Override,
+    OverrideField,
     Register,
     RegisterChecked,
     SetHealth,
     encode_part,
 )
 from waypost._protocol.health_checks import Check
+from waypost._protocol.versions import V3
 from waypost._protocol.wire import (
     ClusterRequest,
     ClusterState,
@@ -40,6 +43,7 @@ from waypost._protocol.wire import (
     Verified,
 )
 from waypost._server.catalog.instances import ASSIGNED_MAX
+from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
@@ -76,6 +80,7 @@ from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
     Denied,
+    Invalid,
     Rejected,
     Superseded,
     Unavailable,
@@ -83,10 +88,24 @@ from waypost.errors import (
     UnknownService,
     UnknownSession,
 )
-from waypost.model import Attachment, Health, Instance, InstanceKey, Revision, validate_instance
+from waypost.model import (
+    AS_OF_KEY,
+    NACOS_NAME_KEY,
+    NO_PORT,
+    NOTES_KEY,
+    SITE_KEY,
+    Attachment,
+    Health,
+    Instance,
+    InstanceKey,
+    Revision,
+    validate_instance,
+)
 from waypost.model._limits import ITEMS_MAX
 
 _LEAVING: Final = frozenset((Deregister, Detach))
+_RESERVED_KEYS: Final = frozenset((AS_OF_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KEY))
+"""The metadata keys that hold the registry's own data, which an operator may not override."""
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):
@@ -290,31 +309,47 @@ class NodeRegistry:
         unwrap(done.outcomes[0])
         return done.revision
 
-    async def merge_meta(self, service: str, instance_id: str, pairs: dict[str, str]) -> Revision:
-        """Add or update entries in an instance's metadata, keeping all other entries."""
-        return await self._amend(
-            service, instance_id, lambda held: replace(held, meta=held.meta | pairs)
-        )
-
-    async def set_weight(self, service: str, instance_id: str, weight: float | None) -> Revision:
-        """Override an instance's weight until the instance is registered again."""
-        try:
-            return await self._amend(service, instance_id, lambda one: replace(one, weight=weight))
-        except (UnknownService, UnknownInstance):
-            if weight == 0:
-                await self.withdraw([(service, instance_id)])
-            raise
-
-    async def _amend(
-        self, service: str, instance_id: str, change: Callable[[Instance], Instance]
+    async def override(
+        self,
+        service: str,
+        instance_id: str,
+        values: OperatorValues,
+        reset: tuple[OverrideField, ...] = (),
     ) -> Revision:
+        """Set an operator's values above the provider's, after removing the fields in ``reset``.
+
+        Before cluster version 3, the values last only until the instance is registered again.
+        """
+        command = Override(service, instance_id, values, reset)
+        require(command)
         await self._node.barrier()
-        record = self._visible().record(service, instance_id)
-        instance = validate_instance(change(record.instance))
-        health, why = self._visible().catalog.declared(record)
-        done = await self.write([Register(instance, record.session, health, why)])
-        unwrap(done.outcomes[0])
+        if reserved := _RESERVED_KEYS.intersection(values.meta):
+            raise Invalid(
+                f"The metadata key {min(reserved)!r} is reserved. Use another key.", field="meta"
+            )
+        catalog = self._node.catalog
+        record = (catalog.service(service) or {}).get(instance_id)
+        if record is None:
+            provided = Register(Instance(service, instance_id, "localhost", NO_PORT))
+        else:
+            provided = Register(record.instance, record.session, *catalog.declared(record))
+        shown = overridden(provided, values)
+        validate_instance(shown.instance)
+        commands: list[Command] = [command]
+        if catalog.version < V3:
+            if record is None and (values.weight == 0 or values.enabled is False):
+                await self.withdraw([(service, instance_id)])
+            self._visible().record(service, instance_id)
+            commands = _amending(provided, shown, command)
+        done = await self.write(commands)
+        for outcome in done.outcomes:
+            unwrap(outcome)
         return done.revision
+
+    def override_of(self, service: str, instance_id: str) -> OperatorValues:
+        """Return an operator's values for an instance, which may have been removed recently."""
+        require_request(wire.RESOLVE, "resolve", service)
+        return self._node.catalog.overrides.values_of((service, instance_id))
 
     async def drain(
         self, service: str, instance_id: str, deadline_ms: int, incarnation: int = 0
@@ -468,6 +503,18 @@ async def write_for(node: Node, principal: Principal | None, commands: list[Comm
     else:
         principal.offer(commands, node.awaited, request_id, None, PROTOCOL.get())
     return await done
+
+
+def _amending(held: Register, shown: Register, command: Override) -> list[Command]:
+    """Return commands that change a record directly, for cluster versions without overrides."""
+    instance, health, why = shown.instance, shown.health, shown.why
+    if "weight" in command.reset:
+        instance = msgspec.structs.replace(instance, weight=command.values.weight)
+    if command.values.enabled and health == "draining":
+        health, why = "passing", ""
+    register = Register(instance, held.session, health, why)
+    set_health = SetHealth(command.service, command.id, health, why)
+    return [set_health] if instance == held.instance else [register, set_health]
 
 
 def _lease_of(service: str, instance_id: str) -> str:

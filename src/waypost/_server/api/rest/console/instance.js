@@ -96,8 +96,8 @@ function actions({ id, incarnation, health, weight }, checks, path) {
     action(
       t("Set weight", "设置权重"),
       t(
-        "The weighted policy distributes calls by weight, and a weight of 0 stops all calls. The value applies until the provider registers again. In a secured registry, this requires admin access.",
-        "加权策略按权重分配调用，0 表示不接收调用。提供者重新注册后会被覆盖。开启鉴权后需要管理员权限。",
+        "The weighted policy distributes calls by weight, and a weight of 0 stops all calls. The value outlives a restart of the provider. Leave it empty to restore the provider's weight.",
+        "加权策略按权重分配调用，0 表示不接收调用。提供者重启后该值仍然有效。留空可恢复提供者的权重。",
       ),
       (form) => send("POST", `${path}/weight`, { weight: form.weight ? Number(form.weight) : null }),
       () => [

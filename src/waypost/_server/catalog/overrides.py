@@ -1,0 +1,158 @@
+"""Apply an operator's values to instances, and keep them across registrations.
+
+A record always holds the combined values, so readers need not know about overrides. The model is
+the instance metadata of Nacos 2, which also outlives its instance for a short time.
+"""
+
+from itertools import islice, takewhile
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import (
+    OperatorValues,
+    Outcome,
+    Override,
+    Refused,
+    Register,
+    SetHealth,
+)
+from waypost._server.catalog.checks import WHY_CONNECTION_LOST
+from waypost._server.catalog.rows import pack
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.overrides import NO_VALUES, WHY_OPERATOR, Layer, overridden
+from waypost._server.catalog.tables.ownership import OVERRIDE, Thing, override_thing
+from waypost._server.catalog.tables.services import key_of, unknown_service
+from waypost.errors import Invalid, UnknownInstance
+from waypost.model import InstanceKey, Record
+
+RETAINED_MS: Final = 120_000
+"""How long an override outlives its instance.
+
+Nacos retains one for 60 to 120 seconds. With a longer time, an unrelated process that reuses the
+address would be more likely to inherit the override.
+"""
+VALUES_BYTES_MAX: Final = 16 << 10
+"""The maximum encoded size of an override. Nacos itself accepts 1 KiB of metadata."""
+GONE_MAX: Final = 4_096
+"""The maximum number of overrides without an instance in an open registry, which has no quotas."""
+_EXPIRED_PER_ENTRY: Final = 2_048
+"""The maximum number of overrides that one log entry frees, which takes a few milliseconds."""
+
+
+def override(catalog: Catalog, command: Override) -> Outcome:
+    table, key = catalog.overrides, (command.service, command.id)
+    values, layer = table.values_after(command), table.layers.get(key)
+    if (size := len(pack(values))) > VALUES_BYTES_MAX:
+        return Refused(
+            Invalid.code,
+            f"The override would have {size} bytes, but the limit is {VALUES_BYTES_MAX}. Use less "
+            "metadata.",
+        )
+    service = catalog.services.by_name.get(command.service)
+    before: Record | None = None if service is None else service.get(command.id)
+    if service is None or before is None:
+        if command.values.weight == 0 or command.values.enabled is False:
+            catalog.applied.withdrawn.append(key)
+        if layer is not None:
+            _store(catalog, key, values, None)
+            return 0
+        if service is None:
+            return unknown_service(command.service)
+        return Refused(
+            UnknownInstance.code,
+            f"The service {command.service!r} has no instance {command.id!r}. Register it first.",
+        )
+    health, why = catalog.declared(before)
+    provided = (layer and layer.provided) or Register(before.instance, "", health, why)
+    shown = overridden(provided, values)
+    if command.values.enabled and shown.health == "draining":
+        # Enabling an instance also ends its drain.
+        provided = replace(provided, health="passing", why="")
+        shown = overridden(provided, values)
+    if command.values.enabled or values.enabled != table.values_of(key).enabled:
+        health, why = shown.health, shown.why
+    _store(catalog, key, values, provided)
+    instance = replace(shown.instance, incarnation=before.instance.incarnation)
+    health, why = catalog.checks.declare(key, instance.node, health, why)
+    if before.suspect and not why:
+        why = before.why if health == before.health else WHY_CONNECTION_LOST
+    if (instance, health, why) != (before.instance, before.health, before.why):
+        since_ms = before.since_ms if health == before.health else catalog.now_ms
+        record = Record(
+            instance, health, since_ms, why, before.suspect, before.session, catalog.revision
+        )
+        catalog.services.put(service, before, record)
+    return 0
+
+
+def note_registered(catalog: Catalog, key: InstanceKey, command: Register) -> None:
+    """Store the provider's values after an instance with an override was registered."""
+    layer = catalog.overrides.layers[key]
+    health, why = command.health, command.why
+    if why == WHY_OPERATOR:  # The command was built from the record, not by the provider.
+        health, why = "passing", ""
+    _store(catalog, key, layer.values, Register(command.instance, "", health, why))
+    catalog.overrides.gone.pop(key, None)
+
+
+def note_health(catalog: Catalog, layer: Layer, command: SetHealth) -> Register:
+    """Store the provider's health, and return the values that consumers should see.
+
+    An undrain, which sets "passing" without an incarnation, also ends an operator's maintenance.
+    """
+    assert layer.provided is not None
+    values, provided = layer.values, replace(layer.provided, health=command.health, why=command.why)
+    is_undrain = command == SetHealth(command.service, command.id, "passing")
+    if is_undrain and values.enabled is False:
+        values = replace(values, enabled=None)
+    _store(catalog, (command.service, command.id), values, provided)
+    return overridden(provided, values)
+
+
+def note_removed(catalog: Catalog, key: InstanceKey) -> None:
+    """Start the retention period of a removed instance's override, if it has one."""
+    if (layer := catalog.overrides.layers.get(key)) is not None:
+        _store(catalog, key, layer.values, None)
+        catalog.overrides.gone[key] = catalog.now_ms
+
+
+def as_provided(catalog: Catalog, record: Record) -> Record:
+    """Return a record with the provider's weight and metadata."""
+    layer = catalog.overrides.layers.get(key_of(record))
+    if layer is None or layer.provided is None:
+        return record
+    own = layer.provided.instance
+    return replace(record, instance=replace(record.instance, weight=own.weight, meta=own.meta))
+
+
+def expire(catalog: Catalog) -> None:
+    """Free the overrides whose instances have been gone for too long."""
+    gone = catalog.overrides.gone
+    excess = 0 if catalog.isolates_tenants else len(gone) - GONE_MAX
+    due = takewhile(
+        lambda item: item[0] < excess or gone[item[1]] + RETAINED_MS <= catalog.now_ms,
+        enumerate(gone),
+    )
+    for _, key in list(islice(due, _EXPIRED_PER_ENTRY)):
+        _store(catalog, key, NO_VALUES, None)
+
+
+def drop_unused(catalog: Catalog, things: list[Thing]) -> None:
+    """Free a revoked identity's overrides that have no instance, so that none inherits them."""
+    for kind, name in things:
+        service, _, instance_id = name.rpartition("/")
+        if kind == OVERRIDE and (service, instance_id) in catalog.overrides.gone:
+            _store(catalog, (service, instance_id), NO_VALUES, None)
+
+
+def _store(
+    catalog: Catalog, key: InstanceKey, values: OperatorValues, provided: Register | None
+) -> None:
+    table = catalog.overrides
+    if values != NO_VALUES:
+        table.layers[key] = Layer(values, provided)
+    else:
+        table.layers.pop(key, None)
+        table.gone.pop(key, None)
+        catalog.owners.release(override_thing(key))

@@ -1,0 +1,71 @@
+"""Store the values that operators have set above those of the providers."""
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._protocol.commands import WHY_NOT_ENABLED, OperatorValues, Override, Register
+from waypost._server.catalog.overlay import overlay
+from waypost.model import InstanceKey
+
+WHY_OPERATOR: Final = "disabled by an operator"
+NO_VALUES: Final = OperatorValues()
+
+
+class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An operator's values for one instance, and the provider's values below them."""
+
+    values: OperatorValues
+    provided: Register | None
+    """The instance and health that the provider last sent, or None if the instance is gone."""
+
+
+class OverrideTable:
+    """The layers by instance. The values are immutable, so a shallow copy is a snapshot.
+
+    Invariants:
+
+    - No layer has ``NO_VALUES``.
+    - ``gone`` contains exactly the layers whose instance is not registered, oldest first.
+    """
+
+    __slots__ = ("gone", "layers")
+
+    def __init__(self) -> None:
+        self.layers: dict[InstanceKey, Layer] = {}
+        self.gone: dict[InstanceKey, int] = {}
+        """The cluster time at which each instance was removed."""
+
+    def overlaid(self) -> "OverrideTable":
+        copy = OverrideTable()
+        copy.layers, copy.gone = overlay(self.layers), overlay(self.gone)
+        return copy
+
+    def values_of(self, key: InstanceKey) -> OperatorValues:
+        layer = self.layers.get(key)
+        return NO_VALUES if layer is None else layer.values
+
+    def values_after(self, command: Override) -> OperatorValues:
+        """Return the values that an instance would have after a command."""
+        defaults = {field: getattr(NO_VALUES, field) for field in command.reset}
+        held = replace(self.values_of((command.service, command.id)), **defaults)
+        given = command.values
+        return OperatorValues(
+            held.weight if given.weight is None else given.weight,
+            held.enabled if given.enabled is None else given.enabled,
+            held.meta | given.meta,
+        )
+
+
+def overridden(provided: Register, values: OperatorValues) -> Register:
+    """Return a registration with an operator's values in place of the provider's."""
+    instance, health, why = provided.instance, provided.health, provided.why
+    weight = instance.weight if values.weight is None else values.weight
+    if values.enabled is False:
+        health, why = "draining", WHY_OPERATOR
+    elif values.enabled and (health, why) == ("draining", WHY_NOT_ENABLED):
+        # Any other drain stays in effect, because its provider may be shutting down.
+        health, why = "passing", ""
+    instance = replace(instance, weight=weight, meta=instance.meta | values.meta)
+    return Register(instance, provided.session, health, why)
