@@ -687,3 +687,14 @@ async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> Non
         assert response.status_code == 204 or response.text.strip()
     await applications(server)
     ElementTree.fromstring((await server.request("/eureka/apps")).text)
+
+
+async def test_older_registration_does_not_replace_a_newer_one(server: Mounted) -> None:
+    await register(server, lastDirtyTimestamp="2000")
+
+    await register(server, lastDirtyTimestamp="1000", status="STARTING", ipAddr="10.0.0.2")
+    found = await shown(server)
+    assert (found["status"], found["ipAddr"]) == ("UP", "10.0.0.1")
+
+    await register(server, lastDirtyTimestamp="2000", status="DOWN")
+    assert (await shown(server))["status"] == "DOWN"

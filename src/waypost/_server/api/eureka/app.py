@@ -11,6 +11,7 @@ latest revision of the catalog, so that it cannot undo an acknowledged override.
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
+import contextlib
 import re
 import zlib
 from functools import partial
@@ -194,6 +195,12 @@ class EurekaApi(HttpApi[Route[Handler]]):
             )
         instance = instance_of(info)
         await self.reads.make_fresh(_LATEST)
+        held = (self.reads.catalog.service(instance.service) or {}).get(instance.id)
+        if held is not None and 0 < info.dirty_ms < dirty_ms_of(held):
+            # The request was delayed or retried. As in Eureka, it only renews the newer lease.
+            with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
+                await self.registry.renew(instance.service, instance.id)
+                return Response(status_code=204)
         before = self._declared(instance.service, instance.id)
         # The catalog maintains an operator's flag. A copy in the registration would outlive it.
         override = "UNKNOWN" if before[1] == WHY_OPERATOR else override_of(*before)
