@@ -383,7 +383,7 @@ async def test_a_check_that_does_not_say_where_it_came_from_keeps_its_status(wor
         await until(lambda: world.runner.probed >= probed + 3)
         assert (world.record().health, there.request_count) == ("passing", request)
 
-        await world.put(msgspec.structs.replace(check, registered_from="10.0.0.7"))
+        await world.put(msgspec.structs.replace(check, registered_from="127.0.0.7"))
         await world.until(lambda: world.record().health == "critical")
         assert "may not connect to 127.0.0.1" in world.state().output
         await world.put(msgspec.structs.replace(check, registered_from="10.0.0.1"))

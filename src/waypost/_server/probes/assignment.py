@@ -12,7 +12,8 @@ Some targets are only reachable from one machine. Most check definitions use ``l
 a Consul agent probes the services on its own machine. Such a check runs on the registry node on
 that machine. While that node is down, another node probes the instance's address instead, which
 detects the loss of the whole machine. A refused connection is ignored in that case, because it
-shows that the machine is still up.
+shows that the machine is still up. If the machine has no registry node, the probe connects to the
+machine's address, because the loopback interface of a node would report on the wrong machine.
 """
 
 from collections.abc import Sequence
@@ -25,9 +26,10 @@ from msgspec import structs
 
 from waypost._protocol.health_checks import DIALLED_KINDS, Check, CheckKey, NodeName
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.ip import is_loopback
+from waypost._protocol.ip import is_loopback, read_address
 from waypost._server.catalog.state import Catalog
 from waypost._server.probes.probe import where
+from waypost._server.transport.allowed_addresses import ANYWHERE
 
 _MASK: Final = 2**64 - 1
 
@@ -63,10 +65,26 @@ def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
     """Return a copy of a check with its loopback address replaced by the instance's host."""
     service, instance_id, _, _ = key
     record = (catalog.service(service) or {}).get(instance_id)
-    if record is None:
-        return check
+    return check if record is None else at_host(check, record.instance.host)
+
+
+def machine_host(catalog: Catalog, key: CheckKey, check: Check) -> str:
+    """Return the host that the loopback address in a check stands for, or "" if none is known."""
+    if not _is_on_loopback(check):
+        return ""
+    if check.registered_from not in ("", ANYWHERE):
+        return check.registered_from
+    node = required_node(catalog, key, check)
+    entry = catalog.nodes.entries.get(node)
+    if entry is not None:
+        return entry.address
+    return node if read_address(node) else ""
+
+
+def at_host(check: Check, host: str) -> Check:
+    """Return a copy of a check that connects to the same port on another host."""
     _, port, _ = where(check)
-    address = join_host_port(record.instance.host, port)
+    address = join_host_port(host, port)
     if check.kind == "http":
         url = urlsplit(check.target)
         user, at, _ = url.netloc.rpartition("@")

@@ -56,6 +56,10 @@ class Probes:
         self._scripts = scripts
         self._contexts = TlsContexts()
 
+    def is_this_machine(self, host: str) -> bool:
+        """Return True if a host refers to the machine that the probes run on."""
+        return self._dialer.names_this_machine(host)
+
     async def probe(self, check: Check) -> ProbeResult:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":

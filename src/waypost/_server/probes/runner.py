@@ -36,7 +36,13 @@ from waypost._protocol.commands import Command, Outcome, ReapCheck, ReportCheck,
 from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName, alias_target
 from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.probes.alias import result_of_alias
-from waypost._server.probes.assignment import from_outside, owner_of, required_node
+from waypost._server.probes.assignment import (
+    at_host,
+    from_outside,
+    machine_host,
+    owner_of,
+    required_node,
+)
 from waypost._server.probes.peer_probes import PROBE, PeerProbes, member_after
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
@@ -352,8 +358,13 @@ class CheckRunner:
 
     async def _run(self, entry: RosterEntry, member: NodeName) -> None:
         check = requested = entry.state.check
-        if self._best_node(entry, self._members) not in ("", self._node.name):
-            requested = from_outside(self._node.catalog, entry.key, check)
+        best, catalog = self._best_node(entry, self._members), self._node.catalog
+        is_stand_in = best not in ("", self._node.name)
+        if is_stand_in:
+            requested = from_outside(catalog, entry.key, check)
+        elif not best and (host := machine_host(catalog, entry.key, check)):
+            is_here = host == self._node.settings.public_host or self._probes.is_this_machine(host)
+            requested = check if is_here else at_host(check, host)
         try:
             result = await self._probe_from(member, entry, requested)
         except Exception as error:
@@ -372,7 +383,7 @@ class CheckRunner:
         this = asyncio.current_task()
         assert this is not None
         entry.probes.discard(this)
-        if requested is not check and (result.is_refused or result.is_forbidden):
+        if is_stand_in and (result.is_refused or result.is_forbidden):
             return
         # The target's health is unknown in two cases. Either the probe was skipped because the
         # node is busy, or the address is blocked and the check has no ``registered_from``.

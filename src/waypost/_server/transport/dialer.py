@@ -109,7 +109,7 @@ class Dialer:
         if redirected_by:
             theirs = {read_address(redirected_by)}
         elif registered_from == ANYWHERE:
-            is_here = self._names_this_machine(host)
+            is_here = self.names_this_machine(host)
             theirs = {read_address(each) for each in addresses if is_here or not is_loopback(each)}
         elif "registrant" in verdicts.values():
             theirs = await self._addresses_of(registered_from)
@@ -126,6 +126,12 @@ class Dialer:
         refused = f"Address blocked: this node may not connect to {', '.join(addresses)}"
         if "registrant" not in verdicts.values():
             raise NotDialled(f"{refused}. See the --check-allow option of 'waypost serve'.")
+        if {"127.0.0.1", "::1"}.intersection(addresses):
+            # Allowing this address would make the node report the health of its own machine.
+            raise NotDialled(
+                f"{refused}, which is its own loopback interface. Use an address at which other "
+                "machines reach the service, or a TTL check."
+            )
         cause = f"a registration from {registered_from or 'an unknown host'}. Register from"
         if redirected_by:
             cause = f"a redirect from {redirected_by}. Point the check at"
@@ -136,7 +142,7 @@ class Dialer:
             f"{addresses[0]}."
         )
 
-    def _names_this_machine(self, host: str) -> bool:
+    def names_this_machine(self, host: str) -> bool:
         """Return True if a host refers to this machine regardless of any DNS record."""
         names = "localhost", socket.gethostname().lower()
         return is_loopback(host) or host.lower() in names or self.allowed.is_own(host)
