@@ -87,7 +87,10 @@ def _address_text(text: str) -> str:
 )
 @click.option("--memory", is_flag=True, help="Store data in memory only. This is the default.")
 @click.option(
-    "--host", default=LOOPBACK, show_default=True, help="The address that all APIs listen on."
+    "--host",
+    default=LOOPBACK,
+    show_default=True,
+    help="The address that all APIs listen on, in addition to 127.0.0.1.",
 )
 @click.option(
     "--port",

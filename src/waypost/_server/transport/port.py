@@ -13,11 +13,18 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, Rank, TlsListener
+from waypost._server.transport.tls_listener import (
+    BACKLOG,
+    HandshakeQueue,
+    Rank,
+    TlsListener,
+    listen_on_loopback,
+)
 
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
 """The maximum amount of data to buffer for a connection that has no handler yet.
@@ -44,7 +51,7 @@ class NativePort:
         self._host = host
         self._port = port
         self._listeners: list[TlsListener] = []
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._enter: Callable[[], asyncio.Protocol] | None = None
         self._waiting: dict[_WaitingConnection, None] = {}
         """The connections that are waiting for a handler, in order of arrival."""
@@ -59,12 +66,13 @@ class NativePort:
     async def open(self) -> tuple[str, int]:
         """Start listening, and return the bound host and port. Port 0 selects a free port."""
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(
-            self._make_protocol, self._host, self._port, backlog=BACKLOG
-        )
-        for listener in self._server.sockets:
-            _limit_unsent_bytes(listener)
-        address = self._server.sockets[0].getsockname()
+        serve = partial(loop.create_server, self._make_protocol, backlog=BACKLOG)
+        self._servers = [await serve(self._host, self._port)]
+        address = self._servers[0].sockets[0].getsockname()
+        self._servers += [await serve(sock=each) for each in listen_on_loopback(*address[:2])]
+        for server in self._servers:
+            for listener in server.sockets:
+                _limit_unsent_bytes(listener)
         self.keys.on_change.append(self._enable_tls)
         self._enable_tls()
         return address[0], address[1]
@@ -74,10 +82,12 @@ class NativePort:
 
         The listening sockets are reused, so no connection is refused during the switch.
         """
-        if self.keys.accepts is None or self._server is None or not self._server.is_serving():
+        if self.keys.accepts is None or not any(each.is_serving() for each in self._servers):
             return
-        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in self._server.sockets]
-        self._server.close()
+        sockets: list[socket.socket] = []
+        for server in self._servers:
+            sockets += [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
+            server.close()
         self._listeners = [
             TlsListener(
                 each,
@@ -106,14 +116,13 @@ class NativePort:
             connection.abort()
         for listener in self._listeners:
             listener.close()
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
 
     async def closed(self) -> None:
         """Wait until the port and all its connections are closed."""
-        if self._server is not None:
-            await self._server.wait_closed()
-            self._server = None
+        while self._servers:
+            await self._servers.pop().wait_closed()
 
 
 class _WaitingConnection(asyncio.Protocol):

@@ -17,6 +17,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from typing import Final, Literal
 
+from waypost._protocol.ip import is_loopback
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
 
@@ -274,3 +275,20 @@ def listen(host: str, port: int) -> socket.socket:
         host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )[0]
     return socket.create_server(address, family=family, backlog=BACKLOG)
+
+
+def listen_on_loopback(host: str, port: int) -> list[socket.socket]:
+    """Open the port on 127.0.0.1 too, if a listener that is bound to ``host`` does not cover it.
+
+    Local programs look for the registry there by default. The list is empty if the port is taken,
+    because another node or a Consul agent may run on the same machine.
+    """
+    if is_loopback(host) or host in ("0.0.0.0", "::"):
+        return []
+    try:
+        return [listen("127.0.0.1", port)]
+    except OSError as error:
+        log.warning(
+            "Cannot listen on 127.0.0.1:%d (%s). Point local programs at %s.", port, error, host
+        )
+        return []

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import ipaddress
+import socket
 import time
 from functools import partial
 from typing import Final
@@ -35,7 +36,12 @@ from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
+from waypost._server.transport.tls_listener import (
+    HandshakeQueue,
+    TlsListener,
+    listen,
+    listen_on_loopback,
+)
 
 _BIND_ATTEMPTS: Final = 16
 """How many random TCP ports to try when looking for a port that is also free for UDP.
@@ -74,7 +80,7 @@ class DnsServer:
         )
         self._reply_rate = ReplyRate(time.monotonic, random)
         self._datagrams: list[Datagrams] = []
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._tls_listener: TlsListener | None = None
         self._connections: set[DnsConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -88,6 +94,14 @@ class DnsServer:
             raise OSError(
                 errno.EADDRINUSE, "Could not find a port that is free for both UDP and TCP."
             )
+        for listener in listen_on_loopback(*address):
+            try:
+                self._open_udp(listener.family, listener.getsockname())
+            except OSError:  # Another DNS server has the UDP port, so leave it the TCP port too.
+                listener.close()
+                continue
+            loop = asyncio.get_running_loop()
+            self._servers.append(await loop.create_server(self._connected, sock=listener))
         self._zone.own_address = self._own_address(address[0])
         for each in self._datagrams:
             asyncio.get_running_loop().add_reader(each, each.on_readable)
@@ -110,30 +124,28 @@ class DnsServer:
         Return None if the operating system chose a TCP port that is already in use for UDP.
         """
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._connected, self._host, self._port)
+        server = await loop.create_server(self._connected, self._host, self._port)
         try:
             # A host name may resolve to several addresses, so open a UDP socket for each one.
-            for listener in self._server.sockets:
-                address: Address = listener.getsockname()
-                self._datagrams.append(
-                    Datagrams(
-                        listener.family,
-                        address,
-                        self._replies.reply,
-                        self._forward,
-                        self._counts,
-                        self._reply_rate,
-                    )
-                )
+            for listener in server.sockets:
+                self._open_udp(listener.family, listener.getsockname())
         except OSError as error:
             self._close_datagrams()
-            self._server.close()
-            await self._server.wait_closed()
+            server.close()
+            await server.wait_closed()
             if self._port or error.errno != errno.EADDRINUSE:
                 raise
             return None
-        host, port = self._server.sockets[0].getsockname()[:2]
+        self._servers.append(server)
+        host, port = server.sockets[0].getsockname()[:2]
         return host, port
+
+    def _open_udp(self, family: socket.AddressFamily, address: Address) -> None:
+        self._datagrams.append(
+            Datagrams(
+                family, address, self._replies.reply, self._forward, self._counts, self._reply_rate
+            )
+        )
 
     def _close_datagrams(self) -> None:
         for each in self._datagrams:
@@ -168,16 +180,15 @@ class DnsServer:
         for each in self._datagrams:
             asyncio.get_running_loop().remove_reader(each)
         self._close_datagrams()
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
         for connection in list(self._connections):
             connection.abort()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._server is not None:
-            await self._server.wait_closed()
-            self._server = None
+        while self._servers:
+            await self._servers.pop().wait_closed()
         self._known.close()
 
     def _connected(self) -> DnsConnection:

@@ -13,7 +13,13 @@ from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
-from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
+from waypost._server.transport.tls_listener import (
+    BACKLOG,
+    HandshakeQueue,
+    TlsListener,
+    listen,
+    listen_on_loopback,
+)
 from waypost.model._limits import HEAD_BYTES_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
@@ -85,8 +91,8 @@ class HttpServer:
         """The size at which an unfinished head is cut off. It includes separators and slack."""
         self._host = host
         self._port = port
-        self._server: asyncio.Server | None = None
-        self._tls_listener: TlsListener | None = None
+        self._servers: list[asyncio.Server] = []
+        self._tls_listeners: list[TlsListener] = []
         self._is_accepting = False
         self._connecting: set[asyncio.Task[None]] = set()
 
@@ -100,11 +106,12 @@ class HttpServer:
 
         Raise ``OSError`` if the address is in use or does not belong to this machine.
         """
-        listener = self._listen(self._port)
-        address: tuple[str, int] = listener.getsockname()[:2]
-        self._server = await asyncio.get_running_loop().create_server(
-            partial(self._accepted, listener), sock=listener, backlog=BACKLOG
-        )
+        listeners, loop = self._listen(self._port), asyncio.get_running_loop()
+        address: tuple[str, int] = listeners[0].getsockname()[:2]
+        self._servers = [
+            await loop.create_server(partial(self._accepted, each), sock=each, backlog=BACKLOG)
+            for each in listeners
+        ]
         return address
 
     def _accepted(self, listener: socket.socket) -> HttpConnection:
@@ -144,35 +151,41 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Start listening for HTTPS on a separate port, and return the bound host and port."""
         make = partial(HttpConnection, self, is_tls=True)
-        self._tls_listener = TlsListener(self._listen(port), handshakes, certificate.context, make)
-        address = self._tls_listener.address
+        self._tls_listeners = [
+            TlsListener(each, handshakes, certificate.context, make) for each in self._listen(port)
+        ]
+        address = self._tls_listeners[0].address
         self.dispatcher.connection_tracker.ways_to_tls["http"] = (
             f"Use https with port {address[1]}, and configure the client to trust the certificate "
             "printed by 'waypost ca'."
         )
         return address
 
-    def _listen(self, port: int) -> socket.socket:
-        listener = _listen(self._host, port)
+    def _listen(self, port: int) -> list[socket.socket]:
+        listener = listen(self._host, port)
         for _ in range(_BIND_ATTEMPTS):
             if port or self._suits is None or self._suits(listener.getsockname()[1]):
                 break
             listener.close()
-            listener = _listen(self._host, port)
-        return listener
+            listener = listen(self._host, port)
+        listeners = [listener, *listen_on_loopback(*listener.getsockname()[:2])]
+        for each in listeners:
+            _set_options(each)
+        return listeners
 
     async def stop(self) -> None:
         """Stop accepting connections, end all streams, and finish the responses in progress.
 
         Connections that are still open after ``STOP_S`` are aborted.
         """
-        if self._server is None:
+        if not self._servers:
             return
         self.is_closing = True
         self.dispatcher.close()
-        self._server.close()
-        if self._tls_listener is not None:
-            self._tls_listener.close()
+        for server in self._servers:
+            server.close()
+        for listener in self._tls_listeners:
+            listener.close()
         deadline_s = asyncio.get_running_loop().time() + STOP_S
         await asyncio.gather(*self._connecting)
         while self.connections and asyncio.get_running_loop().time() < deadline_s:
@@ -187,14 +200,12 @@ class HttpServer:
             )
         for connection in list(self.connections):
             connection.abort()
-        await self._server.wait_closed()
-        self._server = None
+        while self._servers:
+            await self._servers.pop().wait_closed()
 
 
-def _listen(host: str, port: int) -> socket.socket:
-    listener = listen(host, port)
+def _set_options(listener: socket.socket) -> None:
     # Accepted connections inherit these options from the listening socket.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS)
-    return listener

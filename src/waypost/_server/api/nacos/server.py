@@ -18,7 +18,13 @@ from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
+from waypost._server.transport.tls_listener import (
+    BACKLOG,
+    HandshakeQueue,
+    TlsListener,
+    listen,
+    listen_on_loopback,
+)
 from waypost.errors import Unavailable
 
 PORT_OFFSET: Final = 1_000
@@ -65,7 +71,8 @@ class NacosServer:
             return None
         address: tuple[str, int] = listener.getsockname()[:2]
         loop, make = asyncio.get_running_loop(), partial(ConnectedClient, self)
-        self._listeners.append(await loop.create_server(make, sock=listener, backlog=BACKLOG))
+        for each in (listener, *listen_on_loopback(*address)):
+            self._listeners.append(await loop.create_server(make, sock=each, backlog=BACKLOG))
         return address
 
     def start_tls(
@@ -77,7 +84,8 @@ class NacosServer:
         )
         if listener := self._listen_or_warn(https_port):
             context, make = partial(certificate.context, "h2"), partial(ConnectedClient, self)
-            self._listeners.append(TlsListener(listener, handshakes, context, make))
+            for each in (listener, *listen_on_loopback(*listener.getsockname()[:2])):
+                self._listeners.append(TlsListener(each, handshakes, context, make))
 
     def _listen(self, http_port: int) -> socket.socket:
         if http_port + PORT_OFFSET > 65_535:
