@@ -54,6 +54,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Additional host names to accept in HTTP requests and to list in the certificate."""
     proxy_from: Collection[str] | None = None
     """The networks of trusted reverse proxies."""
+    allow_query_token: bool = False
+    """Whether the Consul API accepts a token in the ``token`` query parameter, over TLS."""
 
     datacenter: str = "dc1"
     """The name of the site (data center) that this server belongs to."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from waypost._protocol.host_port import join_host_port
+from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.identities import AuthMode
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
@@ -57,6 +57,13 @@ class ListenerContext(msgspec.Struct, frozen=True):
     client_certificates: ClientCertificates
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
+
+    @property
+    def advertised(self) -> str:
+        """The native address to give to consumers, which is never a wildcard address."""
+        settings = self.node.settings
+        host, port = split_host_port(settings.address or self.addresses["native"])
+        return join_host_port(settings.public_host or host, port)
 
     def publish(self, name: str, address: tuple[str, int]) -> None:
         """Record the address that a listener has bound."""
@@ -131,6 +138,7 @@ class HttpListener(Listener):
             _mounted_apis(context, nacos),
             Hosts(names, config.dns.domains),
             Proxies(config.proxy_from or ()),
+            allow_query_token=config.allow_query_token,
         )
         context.follow_auth_mode(dispatcher.set_auth_mode)
         suits = None if nacos is None else nacos.suits
@@ -189,7 +197,7 @@ class DnsListener(Listener):
         self._context = context
         config = context.config
         self.server = DnsServer(
-            context.registry, config.host, port, config.dns, address=context.addresses["native"]
+            context.registry, config.host, port, config.dns, address=context.advertised
         )
         context.follow_auth_mode(self.server.set_auth_mode)
 
@@ -325,9 +333,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulApi
 
-        apis["v1"] = ConsulApi(
-            registry, registry.unfiltered, context.addresses["native"], config.datacenter
-        )
+        apis["v1"] = ConsulApi(registry, registry.unfiltered, context.advertised, config.datacenter)
     if _is_enabled(config, "eureka"):
         from waypost._server.api.eureka.app import EurekaApi
 

@@ -261,6 +261,12 @@ API_OPTIONS: Final = (
         "networks.",
     ),
     click.option(
+        "--allow-query-token",
+        is_flag=True,
+        help="Accept ?token= in Consul API requests over HTTPS, for clients that cannot send a "
+        "header. A proxy in front of the node may log such URLs.",
+    ),
+    click.option(
         "--limit",
         "limits",
         multiple=True,

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 from tests.server.api.mounted import Mounted
+from tests.server.api.rest.test_tokens import ORDERS, enforce
 
 REGISTER = "/v1/agent/service/register"
 CHECK = "/v1/agent/check/register"
@@ -131,3 +132,24 @@ async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(server: M
     assert shown["Meta"] == {"Some_Key": "v"}
     check = (await server.request("/v1/agent/checks")).json()["service:web"]
     assert check["Definition"] == {"TTL": "10s", "DeregisterCriticalServiceAfter": "1m30s"}
+
+
+@pytest.mark.parametrize("path", ["/v1/txn", "/v1/kv/state"])
+async def test_oversized_body_has_the_words_that_opentofu_and_vault_match(
+    server: Mounted, path: str
+) -> None:
+    response = await server.request(path, 413, method="PUT", content=bytes(1_100_000))
+
+    assert "is too large" in response.text
+
+
+async def test_access_errors_start_with_the_words_of_consul(server: Mounted) -> None:
+    await enforce(server)
+
+    for token, status, words in (
+        ("", 401, "Permission denied"),
+        ("unknown", 401, "ACL not found"),
+        (ORDERS, 403, "Permission denied"),
+    ):
+        response = await server.request("/v1/kv/a", status, headers={"x-consul-token": token})
+        assert response.text.startswith(words)

@@ -1,5 +1,8 @@
 """Tests for the routing, methods, errors and headers that all Consul endpoints share."""
 
+from urllib.parse import quote
+
+import pytest
 from tests.server.api.mounted import Mounted, mounted
 
 
@@ -42,14 +45,33 @@ async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted)
     """Many put a slash between an address and a path that have one already."""
     for path, location in (
         ("//v1/status/leader", "/v1/status/leader"),
-        ("/v1/kv//a%20b//c/?recurse&x=1", "/v1/kv/a%20b/c/?recurse&x=1"),
-        ("/v1/kv/%2Fa", "/v1/kv/a"),
+        ("/v1/kv//a%20b//c/?recurse&x=1", "/v1/kv/a%20b//c/?recurse&x=1"),
+        ("/v1/agent/service//register", "/v1/agent/service/register"),
+        ("/v1/agent/service//deregister/a//b", "/v1/agent/service/deregister/a//b"),
     ):
         for method in ("GET", "PUT"):
             url = f"http://{server.server.http_address}{path}"
             response = await server.request(url, 301, method=method)
             assert response.headers["location"] == location
     assert (await server.request("/v1/kv/?keys")).json() == []
+
+
+@pytest.mark.parametrize("name", ["a//b", "/a", "a/", "http://10.0.0.1:80/x", "a/../b", "a/.b"])
+async def test_ids_and_keys_may_contain_slashes(server: Mounted, name: str) -> None:
+    encoded = quote(name, safe="")
+    # The test client would remove ".." from a path by itself.
+    for written in {encoded, encoded if ".." in name else name}:
+        service = {"ID": name, "Name": "web", "Check": {"TTL": "1h"}}
+        await server.request("/v1/agent/service/register", method="PUT", json=service)
+        await server.request(f"/v1/agent/check/pass/service:{written}", method="PUT")
+        await server.request(f"/v1/agent/service/deregister/{written}", method="PUT")
+        assert (await server.request("/v1/agent/services")).json() == {}
+
+        path = f"/v1/kv/{encoded if written.startswith('/') else written}"
+        await server.request(path, method="PUT", content=b"v")
+        assert (await server.request("/v1/kv/?keys")).json() == [name]
+        await server.request(path, method="DELETE")
+        await server.request(path, 404)
 
 
 async def test_pretty_is_indented(server: Mounted) -> None:

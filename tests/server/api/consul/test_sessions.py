@@ -104,8 +104,8 @@ async def test_a_lock_delay_may_be_said_in_every_way(
 async def test_invalid_session_is_rejected(server: Mounted) -> None:
     for fields, status, message in (
         ({"Behavior": "keep"}, 400, "Invalid Behavior setting 'keep'"),
-        ({"TTL": "5s"}, 400, "must be between [10s=24h0m0s]"),
-        ({"TTL": "25h"}, 400, "must be between [10s=24h0m0s]"),
+        ({"TTL": "5s"}, 500, "must be between [10s=24h0m0s]"),
+        ({"TTL": "25h"}, 500, "must be between [10s=24h0m0s]"),
         ({"TTL": "x"}, 400, "Session TTL 'x' invalid"),
         ({"LockDelay": "x"}, 400, "Request decode failed"),
         ({"TTL": 10}, 400, "Request decode failed"),

@@ -23,6 +23,7 @@ from waypost._server.api.dns.forwarder import read_records, write_question
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.api.http_server.hosts import main_address_of_this_machine
 from waypost._server.app import Server
 from waypost._server.catalog.state import Catalog
 from waypost._server.config import ServerConfig
@@ -62,7 +63,8 @@ async def test_a_reply_leaves_from_the_address_that_was_asked() -> None:
             # A connected socket takes nothing from any other address.
             world.address = (host, world.address[1])
             assert answer_texts(await world.query("web.service.waypost")) == ["10.0.0.1"]
-        assert answer_texts(await world.query("ns.waypost")) == []
+        own = main_address_of_this_machine()
+        assert answer_texts(await world.query("ns.waypost")) == ([own] if own else [])
     async with serving(host="::1") as world:
         world.family = socket.AF_INET6
         assert answer_texts(await world.query("ns.waypost", "AAAA")) == ["::1"]

@@ -5,7 +5,7 @@ has no agents, so every server acts as the agent for all of its clients. The Con
 request to ``/v1/agent`` refers to is the first of these that applies:
 
 1. The ``X-Waypost-Node`` header or the ``node`` parameter.
-2. The name of this server, if the client connects over loopback, as it would to a local agent.
+2. The name of this server, if the client is on the same machine.
 3. The client's IP address.
 
 A request can only read and change the services and checks on its own node. A service is written in
@@ -45,7 +45,7 @@ from waypost._server.api.consul.bodies import (
     read_status,
     wanted,
 )
-from waypost._server.api.consul.call import JSON, Call, encode_json, encode_object, is_here
+from waypost._server.api.consul.call import JSON, Call, encode_json, encode_object
 from waypost._server.api.consul.catalog_view import (
     MAINTENANCE,
     NodesView,
@@ -109,7 +109,7 @@ class Agent:
         client_address, nodes = self._call.client_address, self.nodes
         here = nodes.servers.get(self._call.reads.name, "")
         return nodes.address(
-            self.node, (here if is_here(client_address) else client_address) or "127.0.0.1"
+            self.node, (here if self._call.is_local else client_address) or "127.0.0.1"
         )
 
     async def records(self) -> Iterable[Record]:
@@ -201,7 +201,7 @@ def _node_of_call(call: Call) -> str:
     named = call.query.headers.get(HEADER) or call.query.one("node")
     if named:
         return named
-    return call.reads.name if is_here(call.client_address) else call.client_address
+    return call.reads.name if call.is_local else call.client_address
 
 
 # Read endpoints

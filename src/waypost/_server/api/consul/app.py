@@ -6,6 +6,7 @@ This API serves every path under ``/v1/``. Errors are sent as plain text, as in 
 import copy
 from collections.abc import Iterable
 from typing import Final
+from urllib.parse import unquote
 
 from starlette.requests import Request
 from starlette.types import Scope
@@ -17,11 +18,12 @@ from waypost._server.api.consul.call import JSON, Call, Handler, read_headers
 from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, error_response
 from waypost._server.api.consul.health import cached_entries
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.consul.routes import ROUTES, redirected
+from waypost._server.api.consul.routes import ROUTES, canonical_path
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.consul.unsupported import why_absent
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, HttpApi
 from waypost._server.api.http_server.router import Route, Router
+from waypost._server.api.http_server.tokens import query_token
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 
@@ -45,7 +47,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
     def __init__(
         self, registry: NodeRegistry, reads: ReadView, address: str, datacenter: str = DATACENTER
     ) -> None:
-        """Create the API. ``address`` is the host and port of this node's native listener."""
+        """Create the API. ``address`` is the native address that this node advertises."""
         super().__init__(Router(ROUTES, {"rest": ".*"}), reads)
         self._registry = registry
         self.state = ConsulState(self.reads, address, datacenter)
@@ -88,12 +90,17 @@ class ConsulApi(HttpApi[Route[Handler]]):
 
     def path_of(self, scope: Scope) -> str:
         """Return the request path without the ``/v1/`` prefix."""
-        path: str = scope["path"]
-        return path.removeprefix(PREFIX)
+        return unquote(canonical_path(scope["raw_path"].decode())).removeprefix(PREFIX)
 
     async def perform(self, request: Request) -> AsgiResponse:
         """Handle a request, or redirect it if its path is not canonical."""
-        return redirected(request.scope) or await super().perform(request)
+        path, query = request.scope["raw_path"].decode(), request.scope["query_string"]
+        clean = canonical_path(path)
+        # A redirect would have to repeat the token, and clients and proxies log redirects.
+        if clean == path or query_token(query):
+            return await super().perform(request)
+        location = clean.encode() + (b"?" + query if query else b"")
+        return BufferedResponse.of(status_code=301, headers=[(b"location", location)])
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
@@ -144,4 +151,4 @@ class ConsulApi(HttpApi[Route[Handler]]):
 
     def error_response(self, error: Exception) -> AsgiResponse:
         """Convert an error to a response in Consul's format."""
-        return error_response(error)
+        return error_response(error, has_leader=bool(self.reads.leader))

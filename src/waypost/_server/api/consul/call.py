@@ -19,7 +19,7 @@ from waypost._protocol.wire import Resolve
 from waypost._server.api.consul.blocking_queries import DigestTable, Topic
 from waypost._server.api.consul.bodies import decode
 from waypost._server.api.consul.catalog_view import CatalogView
-from waypost._server.api.consul.errors import ConsulError, NoLeader
+from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.filters import Datum, Test, parse
 from waypost._server.api.consul.names import service_id_of
 from waypost._server.api.consul.query import ConsulQuery
@@ -122,6 +122,12 @@ class Call:
         return self.registry.scripts_on if sender and is_loopback(sender) else ""
 
     @property
+    def is_local(self) -> bool:
+        """True if the client is on this machine, whichever of its addresses the client used."""
+        address = self.client_address
+        return not address or is_loopback(address) or address == self._request.scope.get("own_host")
+
+    @property
     def sender(self) -> str:
         """The client's address, or an empty string if a proxy forwarded the request."""
         return sender_of(self.client_address, self.query.headers)
@@ -198,19 +204,13 @@ class Call:
 
     async def _make_fresh(self) -> None:
         reads, consistency = self.reads, self.query.consistency
-        try:
-            if consistency == "consistent":
-                await reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
-            elif consistency == "stale":
-                max_stale_ms = self.query.max_stale_ms
-                try:
-                    await reads.make_fresh(Resolve("", PLAIN_QUERY, "default", max_stale_ms))
-                except TooStale:  # Consul falls back to the leader when max_stale is exceeded.
-                    await reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
-        except Unavailable as error:
-            if not reads.leader:
-                raise NoLeader(f"No cluster leader: {error.message}") from None
-            raise
+        if consistency == "consistent":
+            await self.make_certain()
+        elif consistency == "stale":
+            try:
+                await reads.make_fresh(Resolve("", PLAIN_QUERY, "default", self.query.max_stale_ms))
+            except TooStale:  # Consul falls back to the leader when max_stale is exceeded.
+                await self.make_certain()
 
     async def make_certain(self) -> None:
         """Wait until this node has applied every write acknowledged by any node."""
@@ -426,11 +426,3 @@ def read_headers(
 
 
 Handler = Callable[[Call], Awaitable[AsgiResponse]]
-
-
-def is_here(client_address: str) -> bool:
-    """Return True if the client is on this machine.
-
-    A client without an IP address is treated as local.
-    """
-    return not client_address or is_loopback(client_address)

@@ -80,10 +80,14 @@ class NodesView:
 
         If no address is known, return ``otherwise``, or the node's name if ``otherwise`` is empty.
         """
+        return self.known_address(name) or otherwise or name
+
+    def known_address(self, name: str) -> str:
+        """Return the address of a registered node, a server or a node named by its IP, or ""."""
         entry = self._catalog.nodes.entries.get(name)
         if entry is not None and entry.address:
             return entry.address
-        return self.servers.get(name) or otherwise or name
+        return self.servers.get(name) or (name if family(name) else "")
 
     def of(self, instance: Instance) -> dict[str, Any]:
         """Render the node that an instance runs on."""
@@ -333,7 +337,7 @@ class CatalogView:
         extras = extras_of(instance)
         if extras.address:
             return extras.address
-        if instance.node and instance.host == self.nodes.address(instance.node, instance.host):
+        if instance.node and instance.host == self.nodes.known_address(instance.node):
             return ""
         return instance.host
 

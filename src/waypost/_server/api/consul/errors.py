@@ -15,6 +15,7 @@ from waypost._server.api.http_server.errors import (
     UrlTooLong,
     headers_of,
 )
+from waypost._server.registry.auth.principals import UNKNOWN_TOKEN
 from waypost.errors import (
     CutOff,
     Denied,
@@ -73,11 +74,24 @@ class MethodNotAllowed(ConsulError):
         self.allowed = allowed
 
 
-class NoLeader(Unavailable):
-    """The read requires a leader, but there is none. A ``?stale`` read would succeed."""
+def _phrase_of(error: WaypostError, *, has_leader: bool) -> str:
+    """Return the words by which Consul's clients recognize an error, or "". Do not reword them."""
+    match error:
+        case BodyTooLarge():  # OpenTofu looks for "too large", and Vault for "is too large".
+            return "Request body is too large"
+        case Unauthenticated() if error.message == UNKNOWN_TOKEN:
+            return "ACL not found"
+        case Unauthenticated() | Denied():
+            return "Permission denied"
+        case Overloaded():
+            return "rate limit exceeded"
+        case Unavailable() if not has_leader:
+            return "No cluster leader"
+        case _:
+            return ""
 
 
-def error_response(error: Exception) -> BufferedResponse:
+def error_response(error: Exception, *, has_leader: bool = True) -> BufferedResponse:
     """Build the plain-text response for an error."""
     if isinstance(error, ConsulError):
         headers = (
@@ -87,7 +101,9 @@ def error_response(error: Exception) -> BufferedResponse:
     if isinstance(error, WaypostError):
         status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
         headers = [(name.encode(), value.encode()) for name, value in headers_of(error).items()]
-        return BufferedResponse.of(error.message.encode(), status, PLAIN, headers)
+        phrase = _phrase_of(error, has_leader=has_leader)
+        text = f"{phrase}: {error.message}" if phrase else error.message
+        return BufferedResponse.of(text.encode(), status, PLAIN, headers)
     return BufferedResponse.of(
         b"Internal server error. See this node's log for details.", 500, PLAIN
     )

@@ -5,10 +5,8 @@ handler as ``call.rest``.
 """
 
 import posixpath
+import re
 from typing import Final
-from urllib.parse import quote
-
-from starlette.types import Scope
 
 from waypost._server.api.consul import (
     agent,
@@ -21,7 +19,6 @@ from waypost._server.api.consul import (
     unsupported,
 )
 from waypost._server.api.consul.call import Handler
-from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.router import Route
 
 ROUTES: Final[tuple[Route[Handler], ...]] = (
@@ -78,21 +75,30 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
     ),
 )
 
+_PLAIN_PATHS: Final = frozenset(f"/v1/{route.path}" for route in ROUTES)
+_STARTS: Final = {each.removesuffix("/{rest}") for each in _PLAIN_PATHS if "{rest}" in each}
+_WITH_REST: Final = re.compile(
+    "({})/(.*)".format("|".join(sorted(_STARTS, key=len, reverse=True)).replace("/", "/+"))
+)
+"""Splits a path into the longest matching route, in which slashes may repeat, and the rest."""
 
-def redirected(scope: Scope) -> BufferedResponse | None:
-    """Return a redirect to the normalized path, or None if the path is already normalized.
 
-    Normalizing removes empty, "." and ".." segments. Consul sends the same redirect, so Consul keys
-    never contain such segments.
+def canonical_path(raw_path: str) -> str:
+    """Remove the empty, "." and ".." segments from the route in a percent-encoded path.
+
+    The id or key after the route is unchanged, because a request body can create any id or key. As
+    in Consul, a key or a name loses its leading slashes, unless they are percent-encoded.
     """
-    path: str = scope["path"]
-    if "//" not in path and "/." not in path:
-        return None
+    if "//" not in raw_path and "/." not in raw_path:
+        return raw_path
+    clean = _normalized(raw_path)
+    found = _WITH_REST.fullmatch(raw_path)
+    if found is None or clean in _PLAIN_PATHS:
+        return clean
+    start, rest = _normalized(found[1]), found[2]
+    return f"{start}/{rest if start.startswith('/v1/agent/') else rest.lstrip('/')}"
+
+
+def _normalized(path: str) -> str:
     clean = "/" + posixpath.normpath(path).lstrip("/")
-    if path.endswith("/") and not clean.endswith("/"):
-        clean += "/"
-    if clean == path:
-        return None
-    query: bytes = scope["query_string"]
-    location = quote(clean).encode() + (b"?" + query if query else b"")
-    return BufferedResponse.of(status_code=301, headers=[(b"location", location)])
+    return clean.rstrip("/") + "/" if path.endswith("/") else clean

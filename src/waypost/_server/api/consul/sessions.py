@@ -181,7 +181,8 @@ def _ttl_ms(text: str) -> int:
         raise ConsulError(400, f"Session TTL '{text[:80]}' invalid: {error}") from None
     if ttl_ns and not _TTL_NS_MIN <= ttl_ns <= _TTL_NS_MAX:
         limits = f"[{format_duration(_TTL_NS_MIN)}={format_duration(_TTL_NS_MAX)}]"
-        raise ConsulError(400, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
+        # Patroni recognizes this error only by the status 500 together with the first words.
+        raise ConsulError(500, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
     return ttl_ns // 1_000_000
 
 

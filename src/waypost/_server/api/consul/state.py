@@ -33,7 +33,7 @@ class ConsulState:
         self.reads = reads
         self.datacenter = datacenter
         self.address = address
-        """The address of this node's native listener."""
+        """The native address that this node advertises."""
         self.waits = Waits(reads)
         self._services = ServiceTopics(reads)
         self.responses = SharedResponses()

@@ -57,8 +57,8 @@ class CatalogView:
 
     @property
     def advertised_host(self) -> str:
-        """The host that this node advertises to its peers, or "" if it has no peers."""
-        return split_host_port(dict(self._reads.servers()).get(self._reads.name, ""))[0]
+        """The host that this node advertises, or "" if it is unknown."""
+        return split_host_port(self._members().get(self._reads.name, ""))[0]
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         """Return a service's instances, keyed by id.

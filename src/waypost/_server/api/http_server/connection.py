@@ -31,6 +31,7 @@ from waypost._server.api.http_server.exchange import (
     head_of_repeated,
 )
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
+from waypost._server.registry.auth.connections import host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
@@ -128,6 +129,7 @@ class HttpConnection(asyncio.Protocol):
             "client": (client_info.address, 0),
             "client_info": client_info,
             "is_exposed": client_info.is_exposed,
+            "own_host": host_of(transport.get_extra_info("sockname")),
         }
         if self._server.is_full:
             self._refuse(503, "This node has reached its connection limit. Try another node.")

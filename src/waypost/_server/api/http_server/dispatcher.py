@@ -14,7 +14,7 @@ from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.requests import sender_of
-from waypost._server.api.http_server.tokens import sent_token, token_of
+from waypost._server.api.http_server.tokens import consul_token, sent_token
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
@@ -39,12 +39,16 @@ class ApiDispatcher:
         mounted: Mapping[str, AnyApi],
         hosts: Hosts,
         proxies: Proxies | None = None,
+        *,
+        allow_query_token: bool = False,
     ) -> None:
         """Create a dispatcher.
 
         ``mounted`` maps the first path segment to an API, and ``main`` serves all other paths.
         Requests without a token are rejected unless ``hosts`` allows their Host header.
+        ``allow_query_token`` lets Consul clients send their token in the URL, over TLS.
         """
+        self._allow_query_token = allow_query_token
         self._registry = registry
         self._main = main
         self._mounted = mounted
@@ -127,15 +131,22 @@ class ApiDispatcher:
             client_info: ClientInfo = scope["client_info"]
             client_info.address, client_info.is_exposed = scope["client"][0], scope["is_exposed"]
             client_info.is_relayed = not sender_of(client_info.address, headers)
-            principal = client_info.identify(
-                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers),
-                token_hashes,
-            )
+            principal = client_info.identify(self._token_of(scope, headers), token_hashes)
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
             self._hosts.check(scope)
         return principal
+
+    def _token_of(self, scope: Scope, headers: Mapping[str, str]) -> str:
+        if not scope["query_string"] or self._api_for(scope).name != "consul":
+            return sent_token(headers)
+        return consul_token(
+            scope,
+            headers,
+            allows_query=self._allow_query_token,
+            is_enforced=self.mode == "enforced",
+        )
 
     async def _handle_as_principal(
         self, principal: Principal, scope: Scope, receive: Receive, send: Send

@@ -18,7 +18,7 @@ _REPEATED_MAX: Final = 1_024
 
 Clients can send any number of different requests, so the cache is cleared when it is full.
 """
-_CONNECTION_KEYS: Final = ("client", "server", "client_info", "is_exposed", "operator")
+_CONNECTION_KEYS: Final = ("client", "server", "client_info", "is_exposed", "own_host", "operator")
 """The scope entries that are specific to one connection.
 
 They are not cached, because another client may send an identical request.

@@ -1,10 +1,11 @@
-"""Extract a token from the Authorization (Bearer or Basic) or X-Consul-Token header."""
+"""Extract a token from the Authorization or X-Consul-Token header, or from a Consul API URL."""
 
 import binascii
 import re
 from base64 import b64decode
 from collections.abc import Mapping
 from typing import Final
+from urllib.parse import parse_qsl
 
 from starlette.types import Scope
 
@@ -16,19 +17,31 @@ _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
 The scheme is optional, because Prometheus 2.42 omits "Bearer" for ``http_sd_configs`` even though
 its documentation lists "Bearer" as the default.
 """
-_IN_URL: Final = re.compile(rb"(?:^|&)token=[^&]")
 
 
-def token_of(scope: Scope, headers: Mapping[str, str]) -> str:
-    """Return the request's token, or "" if the request has no token.
+def query_token(query: bytes) -> str:
+    """Return the value of the ``token`` parameter in a query string, or "" if there is none."""
+    return next(
+        (value for name, value in parse_qsl(query.decode("latin-1")) if name == "token"), ""
+    )
 
-    Raise ``Unauthenticated`` if a Consul API request has a token in its URL, because proxies and
-    logs record URLs.
+
+def consul_token(
+    scope: Scope, headers: Mapping[str, str], *, allows_query: bool, is_enforced: bool
+) -> str:
+    """Return the token of a Consul API request, or "" if the request has no token.
+
+    Proxies and logs record URLs, so a token in the URL counts only with ``allows_query`` and TLS.
+    Otherwise it raises ``Unauthenticated``, or is ignored until authentication is enforced.
     """
-    if _IN_URL.search(scope["query_string"]) and scope["path"].startswith("/v1/"):
+    token = query_token(scope["query_string"])
+    if token and allows_query and scope["scheme"] == "https":
+        return token
+    if token and is_enforced:
         raise Unauthenticated(
             "The token was sent in the URL, where proxies and logs can record it. Replace the "
-            "token with 'waypost rotate', and send the new one in the 'X-Consul-Token' header."
+            "token with 'waypost rotate', and send the new one in the 'X-Consul-Token' header. "
+            "If the client cannot do that, use HTTPS and start the nodes with --allow-query-token."
         )
     return sent_token(headers)
 

@@ -323,7 +323,7 @@ class ConnectionTracker:
 
     def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> ClientInfo:
         """Track a new connection, taking its address and TLS state from an asyncio transport."""
-        theirs, ours = (_host(transport.get_extra_info(end)) for end in ("peername", "sockname"))
+        theirs, ours = (host_of(transport.get_extra_info(end)) for end in ("peername", "sockname"))
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
         client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
@@ -451,7 +451,7 @@ class ConnectionTracker:
         )
 
 
-def _host(end: tuple[str, int] | str | None) -> str:
+def host_of(end: tuple[str, int] | str | None) -> str:
     """Return the host of a socket address. Unix sockets count as loopback."""
     return end[0] if isinstance(end, tuple) else "127.0.0.1" if end is not None else ""
 

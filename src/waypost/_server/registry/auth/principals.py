@@ -57,7 +57,7 @@ Most clients write to only a few services. The limit bounds memory use for clien
 many services.
 """
 _NO_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
-_UNKNOWN_TOKEN: Final = (
+UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. Ask an "
     "admin to create a new token with 'waypost rotate' or 'waypost allow'."
 )
@@ -146,7 +146,7 @@ class Principal:
         name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
-            raise Unauthenticated(_UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)
+            raise Unauthenticated(UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)
         self.identity, self.is_limited = identity, self._node.catalog.mode != "open"
         self._acts_for = None
         self._allowed.clear()
@@ -231,7 +231,7 @@ class OperatorPrincipal(Principal):
     def refresh(self) -> None:
         needs_token = self._token and not self.changes_of_secret
         if needs_token and operator_of(self._token, self._node.operator_keys) is None:
-            raise Unauthenticated(_UNKNOWN_TOKEN)
+            raise Unauthenticated(UNKNOWN_TOKEN)
         self.identity = _OPERATOR
 
 
