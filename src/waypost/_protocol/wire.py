@@ -357,7 +357,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request for diagnostic data. The response is a ``PIECE`` frame that contains JSON."""
 
-    what: Literal["history", "at", "overview", "services"]
+    what: Literal["history", "at", "overview", "services", "keys"]
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
@@ -370,6 +370,8 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     limit: int = 20
     site: str = ""
     """The site whose services are listed by a ``services`` request."""
+    prefix: str = ""
+    """The prefix of the keys that a ``keys`` request returns."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):

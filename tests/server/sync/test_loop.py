@@ -4,8 +4,8 @@ import pytest
 
 from waypost._server.interop.nacos.instances import Host, instance_of
 from waypost._server.interop.nacos.names import read_name
-from waypost._server.sync.backend import SingleWrites
-from waypost._server.sync.entries import BackendEntry
+from waypost._server.sync.backend import SingleWrites, open_backend
+from waypost._server.sync.entries import BackendEntry, copy_of
 from waypost._server.sync.location import parse_location
 from waypost._server.sync.loop import Sync
 from waypost.model import Instance
@@ -103,3 +103,43 @@ async def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without
 
     assert len(steps) == count
     assert ("matches no service" in caplog.text) == (count == 0)
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+async def test_copies_that_the_sync_no_longer_updates_are_named(
+    is_reversed: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    copy = copy_of(BackendEntry("i", Instance("users", "i", "h", 80)), "a", "")
+    backends = [Forgetful("consul://a?name=a"), Forgetful("consul://b", copy)]
+    if is_reversed:
+        backends.reverse()
+    sync = Sync(*backends, both_ways=False, hold_s=0, services=[] if is_reversed else ["web"])
+    is_ready = asyncio.Event()
+    sync.on_ready = lambda _source, _target: is_ready.set()
+    running = asyncio.create_task(sync.run())
+    await is_ready.wait()
+    running.cancel()
+    assert "copies from a that this sync does not update: users." in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("url", "meta", "why"),
+    [
+        ("nacos://b", {"methods": "x" * 910}, "only in"),
+        ("nacos://b", {"methods": "x" * 1_000}, "accepts 1,024"),
+        ("consul://b", {"methods": "x" * 512}, "only in"),
+        ("consul://b", {"methods": "x" * 513}, "Shorten 'methods'"),
+        ("consul://b", {f"k{n}": "x" for n in range(64)}, "accepts 64"),
+    ],
+)
+async def test_a_preview_foresees_the_limits_of_the_target(url: str, meta: dict, why: str) -> None:
+    name = read_name(None, None, "shop")
+    entry = BackendEntry("i", instance_of(name, Host("h", 80, metadata=meta), name.plain))
+    source, target = Forgetful("waypost://a:8300", entry), Forgetful(url)
+    real = open_backend(parse_location(url))
+    target.stored, target.expected_refusal = real.stored, real.expected_refusal
+
+    ((_, step),) = await Sync(source, target, both_ways=False, hold_s=0).differences()
+
+    assert step.action == ("add" if why == "only in" else "skip")
+    assert why in step.why

@@ -290,3 +290,21 @@ def test_only_the_latest_spellings_of_removed_services_are_retained() -> None:
     source.register(82, "job10")
 
     assert [step.entry.spelling for step in syncs.turn()] == ["Job10", "job9"]
+
+
+@pytest.mark.parametrize("action", ["add", "update", "remove"])
+def test_a_write_without_effect_is_retried_and_reported_until_it_works(action: str) -> None:
+    source, target, syncs = copied(1)
+    if action == "remove":
+        source.truth.clear()
+    else:
+        source.register(2 if action == "add" else 1, "s1", weight=5.0)
+
+    def turn(seconds: float) -> list[str]:
+        return [step.action for step in syncs.turn(seconds, stale=target)]
+
+    assert turn(1) == turn(target.lag_s) == [action]
+    assert turn(target.lag_s) == [action, "skip"]
+    syncs.changed = {"s1"}
+    assert turn(0.1) == ["skip"]
+    assert syncs.turn(0.1) == []

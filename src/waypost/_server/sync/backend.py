@@ -24,6 +24,10 @@ TIMEOUT_S: Final = 30.0
 
 The timeout must be longer than the wait time of Consul's blocking queries.
 """
+NOT_A_COPY: Final = (
+    "The registry has an entry with the same key that the sync did not write. Remove that entry "
+    "if it is obsolete."
+)
 _UNREADABLE_MAX: Final = 1_000
 """The maximum number of malformed entries to track.
 
@@ -47,6 +51,8 @@ class Backend(ABC):
         """Whether ``services`` is complete and up to date."""
         self.copies_from: str | None = None
         """The name of the source registry if this backend is a sync's target, otherwise None."""
+        self.is_selected: Callable[[ServiceName], bool] = lambda _: True
+        """A predicate for the services that the sync covers. Only their copies are renewed."""
         self.attempts = 0
         """The number of times ``follow`` has failed.
 
@@ -79,6 +85,21 @@ class Backend(ABC):
         Return one string per change, which is empty on success and otherwise contains the reason
         for the rejection. Raise an exception if the registry is unreachable.
         """
+
+    def expected_refusal(self, _copy: BackendEntry, /) -> str:
+        """Return the reason why the registry will probably reject a copy, or "" if there is none.
+
+        Only previews use this prediction. A running sync attempts the write, because limits depend
+        on the server's version and settings.
+        """
+        return ""
+
+    async def dubbo_mapping(self, _namespace: str, /) -> dict[str, str] | None:
+        """Fetch the comma-separated Dubbo applications that provide each interface.
+
+        Return None if this type of registry has no such mapping. The argument is a Nacos namespace.
+        """
+        return None
 
     def show_all(self, entries: Iterable[BackendEntry]) -> None:
         found: Services = {}

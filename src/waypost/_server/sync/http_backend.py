@@ -76,7 +76,8 @@ class HttpBackend(SingleWrites):
         while True:
             next_s = time.monotonic() + (every_s if self.is_current else POLL_S)
             if self.is_current:
-                places = [(name, key) for name, keys in self.services.items() for key in keys]
+                names = filter(self.is_selected, self.services)
+                places = [(name, key) for name in names for key in self.services[name]]
                 await for_each(places, renew_present)
             await asyncio.sleep(next_s - time.monotonic())
 

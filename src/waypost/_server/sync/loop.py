@@ -18,6 +18,7 @@ from waypost._client.rng import random
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.sync.backend import Backend
 from waypost._server.sync.disappearances import DOUBT_S
+from waypost._server.sync.dubbo_mapping import missing_mappings
 from waypost._server.sync.reconciler import Reconciler, SyncStep
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
 from waypost.model import NACOS_NAME_KEY, ServiceName, dotted_name
@@ -73,6 +74,7 @@ class Sync:
 
         Matches are cached, so that a service remains selected after its last instance is removed.
         """
+        source.is_selected = target.is_selected = self._is_chosen
         self._warnings: dict[tuple[str, Backend], str] = {}
         self._writes: dict[Backend, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
@@ -99,9 +101,11 @@ class Sync:
                 reconciler = Reconciler(source, target, self._hold_s)
                 steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
                 steps |= reconciler.steps((), DOUBT_S)
-                found += [(target, step) for each in steps.values() for step in each]
+                found += [(target, _foreseen(s, target)) for each in steps.values() for s in each]
+                found += [(target, step) for step in await missing_mappings(source, target)]
                 self._warn_of_unreadable(source)
                 _warn_of_other_names(source, target)
+                self._warn_of_abandoned_copies(source, target)
             self._warn_of_unused_patterns()
         return found
 
@@ -129,10 +133,12 @@ class Sync:
         return done
 
     def _chosen(self, names: Iterable[ServiceName]) -> list[ServiceName]:
-        return [name for name in names if not self._patterns or self._is_chosen(name)]
+        return [name for name in names if self._is_chosen(name)]
 
     def _is_chosen(self, name: ServiceName) -> bool:
         """Return True if a pattern matches the service's Waypost, Nacos or Dubbo name."""
+        if not self._patterns:
+            return True
         if name not in self._matches:
             entries = (
                 e for backend in self._backends for e in backend.services.get(name, {}).values()
@@ -147,6 +153,26 @@ class Sync:
         self._chosen(name for backend in self._backends for name in backend.services)
         for pattern in sorted(set(self._patterns).difference(*self._matches.values())):
             log.warning("The pattern --service %s matches no service in either registry.", pattern)
+
+    def _warn_of_abandoned_copies(self, source: Backend, target: Backend) -> None:
+        """Name the services whose copies an earlier sync wrote and this sync does not update.
+
+        The copies are not removed, because another sync may be responsible for them.
+        """
+        places = [(source, target, [name for name in target.services if not self._is_chosen(name)])]
+        if (target, source) not in self._directions:
+            places.append((target, source, list(source.services)))
+        for origin, holder, names in places:
+            if abandoned := [
+                name
+                for name in sorted(names)
+                if any(entry.source == origin.name for entry in holder.services[name].values())
+            ]:
+                text = (
+                    "Registry %s has copies from %s that this sync does not update: %s. Unless "
+                    "another sync updates them, run 'waypost sync remove' with --service for each."
+                )
+                log.warning(text, holder.name, origin.name, ", ".join(abandoned))
 
     async def _follow(self, backend: Backend) -> None:
         def note_return(_: object) -> None:
@@ -235,6 +261,7 @@ class Sync:
                 if source is self._backends[0]:
                     self._warn_of_unused_patterns()
                 _warn_of_other_names(source, target)
+                self._warn_of_abandoned_copies(source, target)
                 log.info("Registry %s is now in sync with %s.", target.name, source.name)
                 self.on_ready(source, target)
 
@@ -370,6 +397,11 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
         if (task := asyncio.current_task()) and task.cancelling():
             raise asyncio.CancelledError from error
         raise
+
+
+def _foreseen(step: SyncStep, target: Backend) -> SyncStep:
+    refusal = target.expected_refusal(step.copy) if step.copy else ""
+    return SyncStep("skip", step.entry, refusal) if refusal else step
 
 
 def _warn_of_other_names(source: Backend, target: Backend) -> None:

@@ -31,6 +31,11 @@ RETRY_S: Final = 10.0
 
 Most rejections are permanent, so retrying sooner would rarely help.
 """
+LOST_WRITES_MIN: Final = 2
+"""The number of consecutive writes without effect after which an instance is reported.
+
+A single write may only appear to be lost, because the target registry was slow to show it.
+"""
 FORMER_SPELLINGS_MAX: Final = 1_024
 """The number of services without instances whose spelling is retained.
 
@@ -90,9 +95,14 @@ class _Prepared(msgspec.Struct, frozen=True, gc=False):
 class _Written(msgspec.Struct, frozen=True, gc=False):
     """A recent write that the target registry has rejected or does not report yet."""
 
-    entry: BackendEntry | None
+    step: SyncStep
     until_s: float
     refusal: str
+
+    @property
+    def entry(self) -> BackendEntry | None:
+        """The entry that the target registry should report, or None after a removal."""
+        return self.step.entry if self.step.copy else None
 
 
 class _Gone(msgspec.Struct, gc=False):
@@ -107,6 +117,8 @@ class _ServiceState(msgspec.Struct):
 
     prepared: dict[str, _Prepared] = {}
     written: dict[str, _Written] = {}
+    lost: dict[str, int] = {}
+    """The number of consecutive writes that the target registry accepted but never showed."""
     gone: dict[str, _Gone] = {}
     copies: Entries = {}
     """The entries in the target registry that were synced from the source registry."""
@@ -184,6 +196,7 @@ class Reconciler:
             steps = [
                 _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
             ]
+            steps += _lost_writes(steps, service)
             self._waiting.discard(name)
             if service.written or service.gone:
                 self._waiting.add(name)
@@ -202,8 +215,7 @@ class Reconciler:
         """Record the result of a write, so that the same write is not repeated immediately."""
         name = step.entry.instance.service
         until_s = now_s + (RETRY_S if refusal else self._target.lag_s)
-        written = _Written(step.entry if step.copy else None, until_s, refusal)
-        self._services[name].written[step.entry.key] = written
+        self._services[name].written[step.entry.key] = _Written(step, until_s, refusal)
         self._waiting.add(name)
         if refusal and step.action == "update":
             self._outdated.add(name)
@@ -217,6 +229,7 @@ class Reconciler:
         self._source_was_away = of_source
         for service in self._services.values():
             service.written.clear()
+            service.lost.clear()
             service.others_before = None
 
     def _is_due(self, name: ServiceName, now_s: float) -> bool:
@@ -245,9 +258,12 @@ class Reconciler:
             service.prepared_before = len(service.prepared)
         service.others_before = min(service.others_before, len(service.others))
         for key, written in list(service.written.items()):
-            is_shown = service.copies.get(key) == written.entry
-            if is_shown or written.until_s <= now_s or key in service.others:
+            if service.copies.get(key) == written.entry or key in service.others:
                 del service.written[key]
+                service.lost.pop(key, None)
+            elif written.until_s <= now_s:
+                del service.written[key]
+                service.lost[key] = 0 if written.refusal else service.lost.get(key, 0) + 1
             elif written.refusal:
                 continue
             elif written.entry is None:
@@ -381,6 +397,29 @@ def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
             return SyncStep("remove", present, f"the update was rejected: {written.refusal}")
         return SyncStep("skip", step.entry, written.refusal)
     return step
+
+
+def _lost_writes(steps: list[SyncStep], service: _ServiceState) -> list[SyncStep]:
+    """Return a ``skip`` step for each write that repeatedly has no effect.
+
+    The steps only report the problem. The writes themselves are still retried.
+    """
+    if not service.lost:
+        return []
+    pending = [each.step for each in service.written.values() if not each.refusal]
+    writes = {step.entry.key: step for step in pending + steps if step.action != "skip"}
+    service.lost = {key: count for key, count in service.lost.items() if key in writes}
+    return [
+        SyncStep(
+            "skip",
+            step.entry,
+            f"The registry accepts the request to {step.action} the copy, but the request has no "
+            f"effect ({step.why}). Check whether an operator has disabled or overridden "
+            f"{address_of(step.entry.instance)} there.",
+        )
+        for key, step in writes.items()
+        if service.lost.get(key, 0) >= LOST_WRITES_MIN
+    ]
 
 
 def _called_at(entry: BackendEntry) -> str:

@@ -23,6 +23,13 @@ from tests.system.real_clients.sync.servers import (
     sync_of,
 )
 
+from waypost._server.sync.backend import open_backend
+from waypost._server.sync.entries import BackendEntry, copy_of
+from waypost._server.sync.location import parse_location
+from waypost._server.sync.loop import connected
+from waypost._server.sync.reconciler import SyncStep
+from waypost.model import Instance
+
 
 def output_of(*command: object) -> str:
     return subprocess.run(
@@ -209,3 +216,50 @@ def test_a_consul_that_hides_its_instances_is_not_taken_for_an_empty_one(tmp_pat
 
         eventually(lambda: diff("root") == 0)
         assert diff() == diff("narrow") == 4
+
+
+@pytest.mark.parametrize("kind", ["Etcd", "Zookeeper", "NacosApi"])
+def test_an_original_that_the_sync_has_not_seen_is_left_alone(kind: str, tmp_path: Path) -> None:
+    copy = copy_of(BackendEntry("i", Instance("orders", "i", "192.0.2.1", 81)), "new", "")
+    place = {"serviceName": "orders", "ip": "192.0.2.1", "port": 81}
+
+    async def overwrite_and_delete() -> None:
+        backend = open_backend(parse_location(old.url))
+        async with connected(backend):
+            stored = backend.stored(copy)
+            assert stored is not None
+            if kind == "Etcd":
+                old.keys("put", key=stored.key, value=old.value(Provider("orders", 82)))
+            elif kind == "Zookeeper":
+                old.client.create(stored.key, old.node(Provider("orders", 82))[1], makepath=True)
+            else:
+                old.request("POST", "/nacos/v1/ns/instance", params=place | {"enabled": False})
+            assert await backend.write([SyncStep("add", stored, "", copy)]) != [""]
+            await backend.write([SyncStep("remove", stored, "")])
+
+    with getattr(real, kind)(tmp_path / "old") as old:
+        asyncio.run(overwrite_and_delete())
+        if kind == "NacosApi":
+            assert old.request("GET", "/nacos/v1/ns/instance", params=place)["metadata"] == {}
+        else:
+            assert old.resolve("orders") == [82]
+
+
+def test_diff_fails_until_the_target_has_the_mapping_of_a_dubbo_application(tmp_path: Path) -> None:
+    def publish(interface: str) -> None:
+        new.request("PUT", f"/v1/kv/nacos/public/mapping/{interface}", content="other,Shop")
+
+    with real.Zookeeper(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
+        payload = {"metadata": {"dubbo.metadata.revision": "1"}}
+        fields = {"address": "192.0.2.1", "port": 81, "payload": payload}
+        old.client.create("/services/Shop/a", json.dumps(fields).encode(), makepath=True)
+        for interface in ("acme.Cart", "acme.Users"):
+            old.client.create(f"/dubbo/mapping/{interface}", b"Shop", makepath=True)
+        with sync_of(old, new):
+            eventually(lambda: new.resolve("shop") == [81])
+        publish("acme.Cart")
+        diff = run_sync(old, new, "diff")
+        assert diff.returncode == 5
+        assert "no service mapping to it from acme.Users." in diff.stdout
+        publish("acme.Users")
+        assert run_sync(old, new, "diff").returncode == 0

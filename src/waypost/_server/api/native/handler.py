@@ -109,6 +109,11 @@ _LISTED_AT_ONCE: Final = 2_000
 If the catalog has more instances, the list is built in a task that periodically yields to the event
 loop, so that other requests are not delayed.
 """
+_INSPECTED_BYTES_MAX: Final = 1 << 20
+"""The maximum size of the keys and values in an INSPECT response.
+
+The limit bounds the memory for one request, and fits the mapping of 10,000 Dubbo interfaces.
+"""
 _ADMIN_ACTIONS: Final = {
     wire.CLUSTER: "view or change cluster members",
     wire.BACKUP: "take a snapshot",
@@ -465,10 +470,27 @@ class RequestHandler:
                 )
             case "services":
                 return msgspec.json.encode(await self._reads.at_site(request.site).list_from())
+            case "keys":
+                return msgspec.json.encode(await self._texts_under(request.prefix))
             case "overview":
                 return msgspec.json.encode(
                     await diagnostics.overview(self._registry.status(), request.limit)
                 )
+
+    async def _texts_under(self, prefix: str) -> dict[str, str]:
+        """Return the readable keys under a prefix, with their values decoded as text."""
+        texts, size = dict[str, str](), 0
+        async for chunk in cooperatively(self._reads.catalog.keys.chunks_under(prefix)):
+            for pair in chunk:
+                size += len(pair.key) + len(pair.value)
+                if size > _INSPECTED_BYTES_MAX:
+                    raise Rejected(
+                        f"The keys under this prefix exceed {_INSPECTED_BYTES_MAX} bytes. Read "
+                        "them through the Consul API."
+                    )
+                texts[pair.key] = pair.value.decode(errors="replace")
+        self._registry.note_read(prefix, self._principal)
+        return texts
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
         service, rounds = validate_service(load.service), self._node.load_rounds

@@ -39,6 +39,10 @@ PAUSE_S: Final = 0.25
 
 The pause limits the request rate when Consul's catalog changes constantly.
 """
+META_PAIRS_MAX: Final = 64
+META_KEY_BYTES_MAX: Final = 128
+META_VALUE_BYTES_MAX: Final = 512
+"""Consul's limits for the metadata of a service instance."""
 _INDEX: Final = "X-Consul-Index"
 _SERVICES: Final = "catalog/services"
 _TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
@@ -241,6 +245,21 @@ class ConsulBackend(HttpBackend):
         if _NOT_IN_PATH.search(copy.instance.service):
             raise Invalid(_ODD_NAME)
         return _entry_of(_Row(_Node(NODE), _service_of(copy), (_check_of(copy),)))
+
+    def expected_refusal(self, copy: BackendEntry, /) -> str:
+        meta = _service_of(copy).meta or {}
+        if len(meta) > META_PAIRS_MAX:
+            return (
+                f"The copy has {len(meta)} metadata keys, but Consul accepts {META_PAIRS_MAX}. "
+                "Remove some keys."
+            )
+        for key, value in meta.items():
+            if len(key) > META_KEY_BYTES_MAX or len(value.encode()) > META_VALUE_BYTES_MAX:
+                return (
+                    f"Consul accepts metadata keys of {META_KEY_BYTES_MAX} bytes and values of "
+                    f"{META_VALUE_BYTES_MAX} bytes. Shorten {key!r} or its value."
+                )
+        return ""
 
     async def put(self, copy: BackendEntry) -> None:
         service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))

@@ -19,7 +19,7 @@ import msgspec
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient, load_grpc
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.sync.backend import SingleWrites
+from waypost._server.sync.backend import NOT_A_COPY, SingleWrites
 from waypost._server.sync.entries import (
     ID_KEY,
     MARK,
@@ -89,7 +89,6 @@ class EtcdBackend(SingleWrites):
         # all keys.
         start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")
         known: dict[bytes, list[BackendEntry]] = {}
-        self._known = known
         after, revision = start, 0
         while True:
             request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
@@ -125,16 +124,27 @@ class EtcdBackend(SingleWrites):
 
     async def put(self, copy: BackendEntry) -> None:
         key, value = self._encode(copy)
-        if self._known.get((self._prefix + key).encode()) == []:
-            raise Rejected("The etcd key already holds a value that is not an instance.")
-        await self._change(rpc.put((self._prefix + key).encode(), value))
+        await self._change(key, copy.source, value)
 
     async def delete(self, entry: BackendEntry) -> None:
-        await self._change(rpc.delete((self._prefix + entry.key).encode()))
+        await self._change(entry.key, entry.source, None)
 
-    async def _change(self, operation: bytes) -> None:
+    async def _change(self, name: str, source: str, value: bytes | None) -> None:
+        """Put or delete a key, provided that it is absent or holds a copy from ``source``.
+
+        The watch may not have reported an original yet, so the transaction checks the revision.
+        """
+        key, present = (self._prefix + name).encode(), rpc.ABSENT
+        operation = rpc.delete(key) if value is None else rpc.put(key, value)
         try:
-            await self._client.txn([], [operation])
+            while True:
+                is_unchanged = rpc.modified_at(key, present.mod_revision)
+                response = await self._client.txn([is_unchanged], [operation], [rpc.get(key)])
+                if response.succeeded:
+                    return
+                present = response.ranges[0].one
+                if present.mod_revision and [e.source for e in self._read(present)] != [source]:
+                    raise Rejected(NOT_A_COPY)
         except Invalid as error:
             raise Rejected(error.message) from None
 

@@ -14,7 +14,7 @@ import asyncio
 import itertools
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -46,6 +46,8 @@ timeouts.
 """
 NAMES_PER_PAGE: Final = 500
 """The number of service names per list request. Large pages reduce the requests per poll."""
+META_CHARS_MAX: Final = 1_024
+"""Nacos's default limit for the total length of an instance's metadata keys and values."""
 _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
@@ -77,6 +79,20 @@ class _Page(msgspec.Struct, frozen=True, rename="camel"):
     page_items: list[_Named]
 
 
+class _Registration(msgspec.Struct, frozen=True):
+    metadata: dict[str, str | None] | None = None
+
+
+class _Config(msgspec.Struct, frozen=True, rename="camel"):
+    data_id: str = ""
+    content: str | None = None
+
+
+class _Configs(msgspec.Struct, frozen=True, rename="camel"):
+    page_items: list[_Config]
+    pages_available: int = 1
+
+
 class _ResponseV3(msgspec.Struct, Generic[_T], frozen=True):
     data: _T
 
@@ -92,6 +108,7 @@ class NacosBackend(HttpBackend):
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
         self._api = _V1
         self._owners: dict[str, NacosName] = {}
+        self._persistent: set[NacosName] = set()
         self._writing = asyncio.Lock()
         self._written_s: dict[tuple[str, str], float] = {}
 
@@ -124,6 +141,7 @@ class NacosBackend(HttpBackend):
 
     async def _read(self) -> None:
         entries: list[BackendEntry] = []
+        persistent: set[NacosName] = set()
 
         async def read_service(name: NacosName) -> None:
             try:
@@ -134,6 +152,8 @@ class NacosBackend(HttpBackend):
                 return
             self.unreadable.pop(name.grouped, None)
             for host in hosts:
+                if not (host.ephemeral or _is_copy(host)):
+                    persistent.add(name)
                 with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
@@ -159,6 +179,7 @@ class NacosBackend(HttpBackend):
             owners.setdefault(found.plain, found)
         self._owners = owners
         await for_each(names, read_service)
+        self._persistent = persistent
         # Entries are keyed by address, and ``show_all`` keeps the last entry for each key. Sort so
         # that instances registered directly in Nacos take precedence, followed by healthy
         # instances.
@@ -208,7 +229,54 @@ class NacosBackend(HttpBackend):
             zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
             weight=weight and min(max(weight, 0.01), 10_000.0),
         )
-        return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
+        host = host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
+        # Nacos identifies an instance by its address, so omit the id if there is no room for it.
+        if host.metadata and _length(host.metadata) > META_CHARS_MAX:
+            del host.metadata[ID_KEY]
+        return name, host
+
+    def expected_refusal(self, copy: BackendEntry, /) -> str:
+        name, host = self._translate(copy)
+        if (length := _length(host.metadata or {})) > META_CHARS_MAX:
+            return (
+                f"The copy has {length:,} characters of metadata, but Nacos accepts "
+                f"{META_CHARS_MAX:,} by default. Shorten the metadata or raise the limit in Nacos."
+            )
+        if name in self._persistent:
+            return (
+                "Nacos rejects copies for a service that has persistent instances. Register those "
+                "instances as ephemeral."
+            )
+        return ""
+
+    async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
+        del namespace  # The consumers of this registry use the namespace in its URL.
+        mapping: dict[str, str] = {}
+        if self._api == _V1:
+            tenant = "" if self._namespace == PUBLIC else self._namespace
+            path, scope = "/v1/cs/configs", {"tenant": tenant, "group": "mapping"}
+        else:
+            path = "/v3/admin/cs/config/list"
+            scope = {"namespaceId": self._namespace, "groupName": "mapping"}
+        query = scope | {"search": "accurate", "dataId": "", "pageSize": NAMES_PER_PAGE}
+        for number in itertools.count(1):
+            body = (await self.request("GET", path, params=query | {"pageNo": number})).content
+            page = self._decode(body, _Configs)
+            for config in page.page_items:
+                content = config.content
+                if content is None:  # The v3 API lists configurations without their content.
+                    one = scope | {"dataId": config.data_id}
+                    response = await self.request("GET", "/v3/admin/cs/config", params=one)
+                    content = self._decode(response.content, _Config).content
+                mapping[config.data_id] = content or ""
+            if number >= page.pages_available:
+                break
+        return mapping
+
+    def _decode(self, body: bytes, kind: type[_T]) -> _T:
+        if self._api != _V1:
+            body = bytes(msgspec.json.decode(body, type=_ResponseV3[msgspec.Raw]).data)
+        return msgspec.json.decode(body, type=kind)
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
         # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
@@ -239,6 +307,11 @@ class NacosBackend(HttpBackend):
         present = await self._hosts_at(name, host)
         if not all(map(_is_copy, present)):
             return
+        if await self._has_hidden_original(name, host, present):
+            raise Rejected(
+                f"Nacos has a disabled instance at {address_of(copy.instance)}. Deregister it, so "
+                "that the copy can use the address."
+            )
         for other in present:
             if other.cluster_name != host.cluster_name:
                 await self.request("DELETE", f"{self._api}/instance", params=_place(name, other))
@@ -249,8 +322,23 @@ class NacosBackend(HttpBackend):
     async def delete(self, entry: BackendEntry) -> None:
         name, host = self._translate(entry)
         present = await self._hosts_at(name, host)
-        if not present or any(map(_is_copy, present)):
+        if present and not any(map(_is_copy, present)):
+            return
+        if not await self._has_hidden_original(name, host, present):
             await self.request("DELETE", f"{self._api}/instance", params=_place(name, host))
+
+    async def _has_hidden_original(self, name: NacosName, host: Host, listed: list[Host]) -> bool:
+        """Return True if a disabled original, which lists omit, has the identity of ``host``."""
+        if any(each.cluster_name == host.cluster_name for each in listed):
+            return False
+        # The status for a missing instance depends on the version of Nacos.
+        response = await self.request(
+            "GET",
+            f"{self._api}/instance",
+            params=_place(name, host),
+            accept=(400, 500, *_NO_SUCH_API),
+        )
+        return response.is_success and not _is_copy(self._decode(response.content, _Registration))
 
     async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
         """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
@@ -263,7 +351,13 @@ class NacosBackend(HttpBackend):
         ]
 
 
-def _is_copy(host: Host) -> bool:
+def _length(metadata: Mapping[str, str | None]) -> int:
+    """Count UTF-16 code units, as Java does."""
+    text = "".join(key + (value or "") for key, value in metadata.items())
+    return len(text.encode("utf-16-le")) // 2
+
+
+def _is_copy(host: Host | _Registration) -> bool:
     return MARK in (host.metadata or {})
 
 

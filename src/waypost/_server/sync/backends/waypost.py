@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._client.connect import ADDRESS_VARIABLE
@@ -166,6 +167,14 @@ class WaypostBackend(Backend):
     def stored(self, copy: BackendEntry) -> BackendEntry:
         validate_instance(copy.instance)
         return copy
+
+    async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
+        prefix = f"nacos/{namespace}/mapping/"
+        request = wire.encode(wire.Inspect("keys", prefix=prefix))
+        async with asyncio.timeout(TIMEOUT_S):
+            body = wire.decode_bytes(await self._connection.request(wire.INSPECT, request))
+        texts = msgspec.json.decode(body, type=dict[str, str])
+        return {key.removeprefix(prefix): text for key, text in texts.items()}
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         commands = [(at, each) for at, step in enumerate(steps) for each in _commands(step)]

@@ -25,9 +25,10 @@ from msgspec.structs import replace
 
 from waypost._client.host_names import lookup_allowance_s
 from waypost._server.interop.nacos.names import NAME_KEYS, name_of, read_name
-from waypost._server.sync.backend import TIMEOUT_S, SingleWrites, for_each
+from waypost._server.sync.backend import NOT_A_COPY, TIMEOUT_S, SingleWrites, for_each
 from waypost._server.sync.entries import (
     ID_KEY,
+    UNREADABLE,
     BackendEntry,
     address_of,
     digest,
@@ -61,6 +62,7 @@ _URI_PARTS: Final = [
 ]
 _SERVICE_KEY: Final = "waypost-service"
 """The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface."""
+_MAPPING: Final = "/dubbo/mapping"
 _URL: Final = re.compile(r"([\w+-]+)://(?:[^/?]*@)?([^/?]+)/?([^?]*)\??(.*)", re.DOTALL)
 
 
@@ -195,11 +197,33 @@ class ZookeeperBackend(SingleWrites):
         try:
             await _call(self._client.create_async, path, data, makepath=True)
         except errors.NodeExistsError:
-            await _call(self._client.set_async, path, data)
+            version = await self._version_of_copy(path, copy.source)
+            await _call(self._client.set_async, path, data, version)
 
     async def delete(self, entry: BackendEntry) -> None:
         with suppress(errors.NoNodeError):
-            await _call(self._client.delete_async, entry.key)
+            version = await self._version_of_copy(entry.key, entry.source)
+            await _call(self._client.delete_async, entry.key, version)
+
+    async def _version_of_copy(self, path: str, source: str) -> int:
+        """Fetch a znode's version, or raise ``Rejected`` if it is not a copy from ``source``."""
+        data, stat = await _call(self._client.get_async, path)
+        with suppress(*UNREADABLE):
+            if self._entry_of(path, data or b"").source == source:
+                return int(stat.version)
+        raise Rejected(NOT_A_COPY)
+
+    async def dubbo_mapping(self, _namespace: str, /) -> dict[str, str]:
+        mapping: dict[str, str] = {}
+
+        async def read(interface: str) -> None:
+            with suppress(errors.NoNodeError):
+                data, _ = await _call(self._client.get_async, f"{_MAPPING}/{interface}")
+                mapping[interface] = (data or b"").decode(errors="replace")
+
+        with suppress(errors.NoNodeError):
+            await for_each(await _call(self._client.get_children_async, _MAPPING), read)
+        return mapping
 
 
 async def _call(method: Callable[..., Any], path: str, *more: object, **options: object) -> Any:
