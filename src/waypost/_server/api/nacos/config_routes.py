@@ -127,10 +127,11 @@ class ConfigRoutes:
                 await compare()
 
         # The request holds the list as a form, as parsed text and as keys.
-        watch = principal and principal.usage, 3 * len(given.listening_configs)
+        usage = None if principal is None else principal.usage
+        size = 3 * len(given.listening_configs)
         with contextlib.ExitStack() as stack:
-            request.scope["client_info"].hold_watch(*watch)
-            stack.callback(request.scope["client_info"].release_watch, *watch)
+            request.scope["client_info"].hold_watch(usage, size)
+            stack.callback(request.scope["client_info"].release_watch, usage, size)
             self._listeners.add(woken)
             stack.callback(self._listeners.discard, woken)
             async for key in cooperatively(known):
