@@ -55,9 +55,11 @@ async def test_grpc_method_takes_positional_options_and_raises_grpcs_errors() ->
             post: Any = channel.unary_unary("/t.T/Post")
             options = 20, None, None, True, grpc.Compression.Gzip
             assert await asyncio.to_thread(post, b"x", *options) == b"x"
-            with waypost.explain() as calls, pytest.raises(grpc.RpcError):
+            # Older versions of grpcio raise ValueError.
+            with waypost.explain() as calls, pytest.raises((grpc.RpcError, ValueError)):
                 post(b"x", metadata=[("Not Valid", "")])
-            assert [each.error for each in calls[0].attempts] == [""]  # No instance is blamed.
+            # The call is not retried, and no instance is blamed.
+            assert [each.error for each in calls[0].attempts] in ([""], ["ValueError"])
         with pytest.raises(ValueError, match="closed"):
             post(b"x")
 
