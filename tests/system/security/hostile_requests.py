@@ -350,7 +350,7 @@ NATIVE: dict[int, list[object]] = {
     wire.EXPIRED: ["orders"],
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
-        for what in ("history", "at", "overview", "services")
+        for what in ("history", "at", "overview", "services", "keys")
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],
