@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.integrations.replicas import until
 from tests.system.processes.programs import ProviderProcess, RegistryProcess
 
 import waypost
@@ -105,7 +106,8 @@ async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
         assert await scenario.next() == ("up", "o4")
         await held[0].deregister()
         assert await scenario.next() == ("down", "o1")
-        assert {i.port for i in orders.instances} == {2, 3, 4}
+        # The pool is refreshed after the watch has delivered the changes.
+        await until(lambda: {i.port for i in orders.instances} == {2, 3, 4})
         assert scenario.up == {"o2", "o3", "o4"}
         reading.cancel()
 
