@@ -37,11 +37,11 @@ async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]
 async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
     node: Server, server: Mounted
 ) -> None:
-    await server.request(SERVICES, 401)
+    await server.request(SERVICES, 403)
     await administer(node, "allow", "local", Grants(resolve=("*",)))
 
     await server.request(SERVICES)
-    await server.request(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
+    await server.request(SERVICES, 403, headers={"X-Forwarded-For": "127.0.0.1"})
     await server.request(SERVICES, 403, headers={"Host": "evil.example"})
     await server.request(
         SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))}
@@ -88,8 +88,8 @@ async def test_no_token_of_an_operator_can_be_made_without_the_secret(
     real = operator_token(node.node.operator_keys[0], 1_000)
 
     await server.request(SERVICES, headers=bearer(real))
-    await server.request(SERVICES, 401, headers=bearer("0" * 8 + real[8:]))
-    await server.request(SERVICES, 401, headers=bearer(operator_token(b"", 1_000)))
+    await server.request(SERVICES, 403, headers=bearer("0" * 8 + real[8:]))
+    await server.request(SERVICES, 403, headers=bearer(operator_token(b"", 1_000)))
 
 
 async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
@@ -163,7 +163,7 @@ async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
     token = await allow(node, "pay", keys_read=("pay/",))
     await server.request("/v1/kv/pay/a", 404, headers=bearer(token))
     await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
-    await server.request(SERVICES, 401, headers=bearer(token[::-1]))
+    await server.request(SERVICES, 403, headers=bearer(token[::-1]))
 
     seen = {(e["by"], e["what"]): e["about"] for e in await trail(node, wire.SIGHTINGS)}
 

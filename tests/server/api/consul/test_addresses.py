@@ -74,6 +74,6 @@ async def test_query_token_needs_the_option_and_tls(*, is_allowed: bool) -> None
 
         for path in ("/v1/catalog/services", "//v1//catalog/services"):
             url = f"http://{server.server.http_address}{path}?token={TOKEN}"
-            await server.request(url, 200 if is_allowed else 401, headers=by_tls)
-            assert "--allow-query-token" in (await server.request(url, 401)).text
+            await server.request(url, 200 if is_allowed else 403, headers=by_tls)
+            assert "--allow-query-token" in (await server.request(url, 403)).text
         await server.request(f"/eureka/apps?token={TOKEN}", 401, headers=by_tls)

@@ -147,8 +147,8 @@ async def test_access_errors_start_with_the_words_of_consul(server: Mounted) -> 
     await enforce(server)
 
     for token, status, words in (
-        ("", 401, "Permission denied"),
-        ("unknown", 401, "ACL not found"),
+        ("", 403, "Permission denied"),
+        ("unknown", 403, "ACL not found"),
         (ORDERS, 403, "Permission denied"),
     ):
         response = await server.request("/v1/kv/a", status, headers={"x-consul-token": token})

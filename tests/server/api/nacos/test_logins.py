@@ -73,7 +73,7 @@ async def test_a_login_token_works_only_here_only_as_it_is_and_not_for_long(worl
     await world.server.request("/nacos/v1/ns/instance", method="POST", data=form)
     assert await peer.find("shop") == [1]
 
-    await world.server.request("/v1/catalog/services", 401, headers=bearer(peer.token))
+    await world.server.request("/v1/catalog/services", 403, headers=bearer(peer.token))
     for wrong in (password, peer.token.replace("shop", "ann"), peer.token.replace(".", ".9", 1)):
         await world.http(LIST, 403, **SHOP, accessToken=wrong)
     for wrong in (password, peer.token, ""):

@@ -36,10 +36,11 @@ async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(server:
     await enforce(server)
 
     for path in PATHS:
+        status = 403 if path.startswith("/v1/") else 401
         for method in ("GET", "PUT"):
-            await server.request(path, 401, method=method)
-            await server.request(path, 401, method=method, headers={"X-Consul-Token": "unknown"})
-            await server.request(path, 401, method=method, headers={"Authorization": "Basic %"})
+            await server.request(path, status, method=method)
+            await server.request(path, status, method=method, headers={"X-Consul-Token": "unknown"})
+            await server.request(path, status, method=method, headers={"Authorization": "Basic %"})
     await server.request("/v1/catalog/services", headers=basic(ORDERS))
     await server.request("/v1/kv/a", 403, headers=basic(ORDERS))
     await server.request("/healthz")
@@ -70,7 +71,7 @@ async def test_an_admin_reads_and_writes_over_http(
 async def test_a_token_in_a_url_is_refused(server: Mounted) -> None:
     await enforce(server)
 
-    refused = await server.request(f"/v1/catalog/services?token={TOKEN}", 401)
+    refused = await server.request(f"/v1/catalog/services?token={TOKEN}", 403)
 
     assert "in the URL" in refused.text
     assert TOKEN not in refused.text

@@ -32,7 +32,7 @@ from waypost.errors import (
 
 PLAIN: Final = b"text/plain; charset=utf-8"
 _STATUSES: Final[dict[type[WaypostError], int]] = {
-    Unauthenticated: 401,
+    Unauthenticated: 403,  # Clients read 401 as "ACL support disabled".
     Denied: 403,
     UnknownHost: 403,
     CrossSite: 403,
