@@ -19,11 +19,12 @@ from benchmarks.operations import ApiClients, Operations, contents
 from waypost._protocol import wire
 from waypost._protocol.commands import Command, PutKey, Register
 from waypost._protocol.frames import FrameReader, encode_frame
-from waypost._server.app import Server, new_event_loop
+from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.garbage import collect_garbage, tune_gc
 from waypost._server.registry.scheduler import scheduler
+from waypost._server.transport.event_loop import new_event_loop
 from waypost.model import Instance, Query
 
 COUNT = 50_000

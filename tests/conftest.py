@@ -73,7 +73,7 @@ os.environ.pop("PYTHONUNBUFFERED", None)
 def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.AbstractEventLoop]:
     """Choose the event loop of an async test."""
     if any(request.path.is_relative_to(_TESTS / path) for path in ON_SERVER_LOOP):
-        from waypost._server.app import new_event_loop
+        from waypost._server.transport.event_loop import new_event_loop
 
         return new_event_loop
     return asyncio.new_event_loop

@@ -64,6 +64,7 @@ _token_file = click.option(
     "KEY",
 )
 @_grant("keys-read", "Allow reading this key.", "KEY")
+@_grant("agent", "Allow running 'waypost agent' for the machine with this name.", "MACHINE")
 @click.option(
     "--admin", is_flag=True, help="Grant all permissions, including managing other identities."
 )
@@ -91,6 +92,7 @@ def allow(
     operate: tuple[str, ...],
     keys: tuple[str, ...],
     keys_read: tuple[str, ...],
+    agent: tuple[str, ...],
     admin: bool,
     expires: float | None,
     certificate_name: str | None,
@@ -112,7 +114,7 @@ def allow(
     if not name:
         return run(_list(server), "list the identities", server)
     validate_identity_name(name)
-    grants = Grants(register, resolve, operate, keys, keys_read, admin)
+    grants = Grants(register, resolve, operate, keys, keys_read, admin, agent)
     if grants == Grants():
         grants = Grants(register=() if name in WITHOUT_TOKEN else (name,), resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)

@@ -24,6 +24,7 @@ from waypost.errors import WaypostError, did_you_mean
 
 COMMANDS: Final = {
     "serve": "waypost._cli.serve.command:serve",
+    "agent": "waypost._cli.agent:agent",
     "register": "waypost._cli.register.command:register",
     "resolve": "waypost._cli.resolve:resolve",
     "services": "waypost._cli.services:services",
@@ -56,6 +57,7 @@ COMMANDS: Final = {
 """
 SERVER_COMMANDS: Final = {
     "serve": "Run a registry node.",
+    "agent": "Serve the Consul API and DNS on this machine.",
     "snapshot": "Save, inspect and restore backups.",
     "sync": "Continuously copy instances between two registries.",
     "demo": "Run a failover demo with live traffic.",

@@ -6,11 +6,15 @@ on other systems, or if it belongs to another user.
 """
 
 import contextlib
+import errno
 import socket
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
+
+from waypost._protocol.host_port import join_host_port
 
 _PROC: Final = Path("/proc")
 _TCP: Final = ("tcp", "tcp6")
@@ -57,6 +61,34 @@ def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
         if process.name.isdigit() and _holds(process, targets):
             return PortHolder(int(process.name), _command_of(process))
     return None
+
+
+def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -> str:
+    """Format a startup error as one line, with a suggested fix if there is one."""
+    reason = (error.strerror or str(error)).lower()
+    if error.filename is not None:
+        return f"Cannot use {error.filename} ({reason}). Choose another --data-dir."
+    if error.errno == errno.EADDRINUSE:
+        for option, port in ports.items():
+            if port and _is_taken(host, port, by_udp=option == "--dns-port"):
+                return (
+                    f"Cannot listen on {join_host_port(host, port)} because it is in use by "
+                    f"{find_holder(port) or 'another process'}. Stop that process, or choose "
+                    f"another port with {option} ({option} 0 picks a free port)."
+                )
+    if error.errno == errno.EADDRNOTAVAIL:
+        return (
+            f"Cannot listen on {host} because it is not an address of this machine. Check --host."
+        )
+    if error.errno == errno.EACCES:
+        return f"Cannot listen on {host} ({reason}). Ports below 1024 require elevated privileges."
+    return f"Cannot listen on {host} ({reason})."
+
+
+def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
+    kinds = (socket.SOCK_STREAM, socket.SOCK_DGRAM)[: 1 + by_udp]
+    errors = (bind_error(host, port, kind) for kind in kinds)
+    return any(error is not None and error.errno == errno.EADDRINUSE for error in errors)
 
 
 def count_waiting(port: int) -> int:

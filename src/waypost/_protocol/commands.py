@@ -687,6 +687,13 @@ def commands_of(part: Part) -> list[Command]:
     return part if isinstance(part, list) else _part_decoder.decode(part)
 
 
+def version_needed(command: object) -> int:
+    """Return the lowest cluster version that can apply a command."""
+    if type(command) is PutIdentity and command.grants.agent:
+        return V3
+    return SINCE_VERSION.get(type(command), 0)
+
+
 def cost_of(command: Command) -> int:
     """Return how much a command counts toward ``COMMANDS_PER_WRITE_MAX``."""
     if type(command) is RegisterChecked:

@@ -23,6 +23,7 @@ _LENGTHS: Final = {
     # Long output is accepted, because the catalog truncates it.
     "output": _limits.REQUEST_BYTES_MAX,
     "payload": _limits.PAYLOAD_BYTES_MAX,
+    "query": 65_535,  # A DNS message has a 16-bit length.
     "service": _limits.SERVICE_CHARS_MAX,
     "value": _limits.VALUE_BYTES_MAX,
     "why": _limits.WHY_CHARS_MAX,

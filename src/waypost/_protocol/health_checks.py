@@ -78,6 +78,15 @@ A check can target the registry's own HTTP API. The registry uses this header to
 probes, so that it does not give them the permissions of a local client.
 """
 
+ALIVE: Final = "serfHealth"
+"""The id of the check that shows whether a machine is alive. The name is Consul's.
+
+The session of an agent is a TTL check with this id. A machine without an agent has no stored check,
+and always counts as alive.
+"""
+BY_AGENT: Final = "agent:"
+"""The prefix of ``Check.registered_from`` for a check that runs on the agent named after it."""
+
 _PRINTED: Final[re.Pattern[str]] = re.compile(r"[^\x00-\x1f\x7f]+")
 _METHOD: Final = re.compile(r"[A-Z]{1,16}")
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}")
@@ -168,7 +177,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The host that registered this check, or "" if unknown.
 
     The API that receives the registration sets this field. Nodes use it to decide whether they are
-    allowed to connect to the check's target.
+    allowed to connect to the check's target. See also ``BY_AGENT``.
     """
 
     @property
@@ -228,6 +237,16 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
             of_node = f" of node {state.node!r}" if state.node else ""
             why = f"check {state.check.id!r}{of_node} is {state.status}{_why_unlisted(state)}"
     return health, why
+
+
+def is_agent_session(state: CheckState) -> bool:
+    """Return True if a check is the session of its node's agent."""
+    return bool(state.node) and state.check.id == ALIVE and state.check.kind == "ttl"
+
+
+def agent_session(node_checks: Iterable[CheckState]) -> CheckState | None:
+    """Return the agent's session among the checks of a node, or None if it has no agent."""
+    return next(filter(is_agent_session, node_checks), None)
 
 
 def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:

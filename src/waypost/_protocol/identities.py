@@ -77,6 +77,8 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The keys that the identity may read."""
     admin: bool = False
     """Whether the identity has all permissions, including the right to manage identities."""
+    agent: tuple[str, ...] = ()
+    """The machines for which the identity may run ``waypost agent``."""
 
 
 class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -133,6 +135,7 @@ def grants_text(grants: Grants) -> str:
         "operate": grants.operate,
         "use the keys": grants.keys,
         "read the keys": grants.keys_read,
+        "run the agent of": grants.agent,
     }
     phrases = ["do everything"] if grants.admin else []
     phrases += [
@@ -163,7 +166,8 @@ def validate_grants(grants: Grants) -> Grants:
     Raises:
         Invalid: There are too many patterns, or a pattern is malformed.
     """
-    if sum(map(len, msgspec.structs.astuple(grants)[:-1])) > PATTERNS_MAX:
+    names = (grants.register, grants.resolve, grants.operate, grants.keys, grants.keys_read)
+    if sum(map(len, (*names, grants.agent))) > PATTERNS_MAX:
         raise Invalid(
             f"The grants contain more than {PATTERNS_MAX} names. Give related services a common "
             "prefix, and grant that prefix followed by '*'.",
@@ -176,6 +180,7 @@ def validate_grants(grants: Grants) -> Grants:
         operate=_canonical(grants.operate),
         keys=_canonical(grants.keys, _of_key),
         keys_read=_canonical(grants.keys_read, _of_key),
+        agent=_canonical(grants.agent, str),
     )
 
 

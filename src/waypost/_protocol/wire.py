@@ -12,8 +12,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.commands import ClientCommand, Outcome
-from waypost._protocol.health_checks import CheckState
+from waypost._protocol.commands import ClientCommand, Outcome, ReportCheck
+from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import Build
@@ -82,6 +82,18 @@ EXPIRED: Final = 25
 """The frame kind that requests the expired instances that may be called as a last resort.
 
 The body is a service name, and the response is ``Resolved``.
+"""
+AGENT_REPORT: Final = 26
+"""The frame kind with which an agent renews its session and reports the results of its checks.
+
+The body is ``AgentReport``, and the response is ``AgentState``.
+"""
+AGENT_DNS: Final = 27
+"""The frame kind with which an agent forwards a DNS query. The response is the DNS reply."""
+AGENT_TUNNEL: Final = 28
+"""The frame kind that an agent sends instead of ``HELLO`` to switch the connection to HTTP/1.1.
+
+The body is ``AgentTunnel``. The agent sends its first HTTP request after the response.
 """
 
 # Frames sent by either side
@@ -205,6 +217,54 @@ class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The session's TTL. The session expires if the client sends no frames for this long."""
     grace_ms: int
     """The grace period, which is how long the session survives after its connection is lost."""
+
+
+class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A request that opens or renews the session of an agent."""
+
+    name: NodeName
+    address: str
+    """The host at which other machines reach the agent's machine."""
+    digest: bytes = b""
+    """The digest in the agent's latest ``AgentState``."""
+    results: list[ReportCheck] = []
+    """The results that differ from the states in the catalog."""
+
+
+class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The instances and checks that the catalog lists on an agent's machine."""
+
+    instances: list[InstanceId]
+    ttls_ms: dict[str, int]
+    """The TTL of every check by id, which is 0 for the other kinds of check."""
+    probed: list[CheckState]
+    """The checks that the agent must run."""
+
+
+class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The response to ``AgentReport``."""
+
+    session: str
+    """An id that changes if the registry may have lost the agent's registrations."""
+    digest: bytes
+    entries: AgentEntries | None
+    """The entries, or None if their digest equals the one in the request."""
+
+
+class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A DNS query that an agent has received."""
+
+    name: NodeName
+    query: bytes
+    over_tcp: bool
+
+
+class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The name, address and token of an agent that opens a connection for HTTP requests."""
+
+    name: NodeName
+    address: str
+    token: str
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -739,3 +799,7 @@ decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
+decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
+decode_agent_state = msgspec.msgpack.Decoder(AgentState).decode
+decode_agent_query = msgspec.msgpack.Decoder(AgentQuery).decode
+decode_agent_tunnel = msgspec.msgpack.Decoder(AgentTunnel).decode

@@ -46,6 +46,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
+from waypost._server.transport.event_loop import new_event_loop
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
 
@@ -247,13 +248,12 @@ class Server:
         links = self._links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
         self.registry = NodeRegistry(self.node, dialer, sites)
+        self.native = NativeServer(self.node, self.registry, config.host, config.native_port)
         self._context = ListenerContext(
-            config, self.node, self.registry, port, client_certificates, self.addresses
+            config, self.node, self.registry, port, self.native, client_certificates, self.addresses
         )
         Monitor(self.node)
-        native = NativeListener(self._context)
-        self.native = native.server
-        await self._start_listeners([native])
+        await self._start_listeners([NativeListener(self._context)])
         probes = Probes(dialer, Scripts() if config.check_scripts else None)
         self._checks = CheckRunner(self.node, probes, files=self.node.files.max)
         self._checks.start()
@@ -396,15 +396,6 @@ class ServerThread:
         self._started.set()
         await self._stopping.wait()
         await self.server.stop()
-
-
-def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Create a uvloop event loop, or a standard asyncio loop if uvloop is not installed."""
-    try:
-        import uvloop
-    except ImportError:  # uvloop is not available on Windows.
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
 
 
 def _log_fatal(error: BaseException) -> None:

@@ -54,6 +54,8 @@ class ListenerContext(msgspec.Struct, frozen=True):
     port: NativePort
     """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
     """
+    native: NativeServer
+    """The server of the native API, through which agents reach the HTTP and DNS APIs."""
     client_certificates: ClientCertificates
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
@@ -106,8 +108,7 @@ class NativeListener(Listener):
 
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
-        config = context.config
-        self.server = NativeServer(context.node, context.registry, config.host, config.native_port)
+        self.server = context.native
 
     async def start(self) -> None:
         await self.server.start(self._context.port)
@@ -146,6 +147,7 @@ class HttpListener(Listener):
 
     async def start(self) -> None:
         self._publish("http", await self.server.start())
+        self._context.native.accept_tunnel = self.server.accept_tunnel
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
@@ -203,6 +205,7 @@ class DnsListener(Listener):
 
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
+        self._context.native.answer_dns = self.server.answer_agent
 
     async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context

@@ -20,12 +20,13 @@ from waypost._cli.demo.ports import free_ports
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import NodeStatus, Resolve
-from waypost._server.app import Server, new_event_loop
+from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.external_log import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.transport.event_loop import new_event_loop
 from waypost.errors import Unavailable, WaypostError
 
 _T = TypeVar("_T")

@@ -11,7 +11,6 @@ until a restart reads them again.
 
 import asyncio
 import contextlib
-import errno
 import gc
 import json
 import os
@@ -26,7 +25,7 @@ import click
 
 from waypost._cli import exits
 from waypost._cli.options import Word, duration, is_given, with_options
-from waypost._cli.port_holder import bind_error, find_holder
+from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
 from waypost._cli.serve.config import configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
@@ -39,13 +38,15 @@ from waypost._cli.serve.options import (
     read_address,
 )
 from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
+from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
 from waypost._protocol.host_port import join_host_port
-from waypost._server.app import Server, new_event_loop
+from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.garbage import collect_garbage, tune_gc
 from waypost._server.registry.scheduler import scheduler
+from waypost._server.transport.event_loop import new_event_loop
 from waypost._server.transport.fd_limits import raise_files_max
 from waypost.errors import WaypostError
 
@@ -267,7 +268,7 @@ def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
                 "--https-port": config.effective_https_port,
                 "--xds-tls-port": config.effective_xds_tls_port,
             }
-            warn(_reason(error, config.host, ports))
+            warn(listen_problem(error, config.host, ports))
             return exits.CANNOT_LISTEN
 
 
@@ -354,9 +355,9 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     for arguments in click.get_current_context().meta["syncs"]:
         sync = OwnedSync(server.node, server.native_address, arguments)
         tasks.append(watch(asyncio.create_task(sync.run()), "sync"))
-    _notify_systemd("READY=1")
+    notify_systemd("READY=1")
     await stopping.wait()
-    _notify_systemd("STOPPING=1")
+    notify_systemd("STOPPING=1")
     for task in tasks:
         task.cancel()
     try:
@@ -390,21 +391,6 @@ async def _back_up(server: Server) -> None:
         await ScheduledBackups(
             server.node, server.registry, options["backup_dir"], options["backup_every"]
         ).run()
-
-
-def _notify_systemd(state: str) -> None:
-    """Send a state change to systemd, if it is listening (see sd_notify(3)).
-
-    A socket name that starts with @ is in the abstract namespace.
-    """
-    if name := os.environ.get("NOTIFY_SOCKET"):
-        with (
-            contextlib.suppress(OSError),
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender,
-        ):
-            sender.sendto(
-                state.encode(), socket.MSG_DONTWAIT, f"\0{name[1:]}" if name[0] == "@" else name
-            )
 
 
 async def _print_ready(server: Server, data_dir: str) -> None:
@@ -458,34 +444,6 @@ def _examples(native: str) -> str:
         f"  waypost resolve web{server}\n"
         f"  waypost watch web{server}\n"
     )
-
-
-def _reason(error: OSError, host: str, ports: dict[str, int | None]) -> str:
-    """Format a startup error as one line, with a suggested fix if there is one."""
-    reason = (error.strerror or str(error)).lower()
-    if error.filename is not None:
-        return f"Cannot use {error.filename} ({reason}). Choose another --data-dir."
-    if error.errno == errno.EADDRINUSE:
-        for option, port in ports.items():
-            if port and _is_taken(host, port, by_udp=option == "--dns-port"):
-                return (
-                    f"Cannot listen on {join_host_port(host, port)} because it is in use by "
-                    f"{find_holder(port) or 'another process'}. Stop that process, or choose "
-                    f"another port with {option} ({option} 0 picks a free port)."
-                )
-    if error.errno == errno.EADDRNOTAVAIL:
-        return (
-            f"Cannot listen on {host} because it is not an address of this machine. Check --host."
-        )
-    if error.errno == errno.EACCES:
-        return f"Cannot listen on {host} ({reason}). Ports below 1024 require elevated privileges."
-    return f"Cannot listen on {host} ({reason})."
-
-
-def _is_taken(host: str, port: int, *, by_udp: bool) -> bool:
-    kinds = (socket.SOCK_STREAM, socket.SOCK_DGRAM)[: 1 + by_udp]
-    errors = (bind_error(host, port, kind) for kind in kinds)
-    return any(error is not None and error.errno == errno.EADDRINUSE for error in errors)
 
 
 def _die(error: BaseException) -> None:

@@ -40,7 +40,7 @@ from waypost._protocol.commands import (
     SetHealth,
     Transact,
 )
-from waypost._protocol.health_checks import alias_target
+from waypost._protocol.health_checks import NodeName, alias_target
 from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
 from waypost.errors import Denied, Invalid
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service, written_name
@@ -262,10 +262,14 @@ def _may_end_session(identity: Identity, command: Detach) -> bool:
 
 
 def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportCheck) -> bool:
-    # A node check affects every service on the node, so require permission for all services.
     if not command.service:
-        return covers_all(identity.grants.operate, "")
+        return _may_change_node(identity.grants, command.node) and _may_mirror(identity, command)
     return _may_change(identity.grants, command.service) and _may_mirror(identity, command)
+
+
+def _may_change_node(grants: Grants, node: NodeName) -> bool:
+    # A node affects every service on it, so only its agent needs no grant for all services.
+    return covers(grants.agent, node) or covers_all(grants.operate, "")
 
 
 def _may_mirror(identity: Identity, command: Command) -> bool:
@@ -337,8 +341,8 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     PutCheck: _may_set_check,
     DropCheck: _may_set_check,
     ReportCheck: _may_set_check,
-    PutNode: _may_operate_all,
-    DropNode: _may_operate_all,
+    PutNode: lambda who, command: _may_change_node(who.grants, command.entry.name),
+    DropNode: lambda who, command: _may_change_node(who.grants, command.node),
     FireEvent: _may_operate_all,
     PutKey: _may_put_key,
     DropKey: _may_drop_key,
@@ -355,6 +359,10 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
 
 def _always(_: Grants, __: ServiceName) -> bool:
     return True
+
+
+def _may_run_agent(grants: Grants, node: NodeName) -> bool:
+    return covers(grants.agent, node)
 
 
 REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
@@ -383,6 +391,10 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,
     wire.LOAD: _may_change,
+    # These requests name an agent's machine instead of a service.
+    wire.AGENT_REPORT: _may_run_agent,
+    wire.AGENT_DNS: _may_run_agent,
+    wire.AGENT_TUNNEL: _may_run_agent,
 }
 """The authorization rule for each kind of request.
 

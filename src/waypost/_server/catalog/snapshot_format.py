@@ -409,12 +409,19 @@ def _history_frames(history: History) -> Iterable[_Payload]:
 
 def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
     table = catalog.identities
-    identities = list(table.by_name.values())
+    identities = list(map(_as_stored, table.by_name.values()))
     owned = catalog.owners.owned.copy()
     head = _Access(table.revision, table.is_enforced, len(identities), catalog.trust, len(owned))
     return chain(
         [head], map(_Identities, _batches(identities)), map(_Owned, _batches(owned.items()))
     )
+
+
+def _as_stored(identity: Identity) -> Identity:
+    """Omit an empty ``agent`` grant, so that older builds write the same bytes."""
+    if identity.grants.agent:
+        return identity
+    return msgspec.structs.replace(identity, grants=msgspec.structs.astuple(identity.grants)[:-1])
 
 
 def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:

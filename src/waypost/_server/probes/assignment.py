@@ -24,7 +24,14 @@ from urllib.parse import urlsplit
 
 from msgspec import structs
 
-from waypost._protocol.health_checks import DIALLED_KINDS, Check, CheckKey, NodeName
+from waypost._protocol.health_checks import (
+    BY_AGENT,
+    DIALLED_KINDS,
+    Check,
+    CheckKey,
+    NodeName,
+    agent_session,
+)
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.ip import is_loopback, read_address
 from waypost._server.catalog.state import Catalog
@@ -59,6 +66,14 @@ def required_node(catalog: Catalog, key: CheckKey, check: Check) -> NodeName:
     service, instance_id, node, _ = key
     record = (catalog.service(service) or {}).get(instance_id)
     return node if record is None else record.instance.node
+
+
+def has_agent(catalog: Catalog, key: CheckKey, check: Check) -> bool:
+    """Return True if a check is still on the machine of the agent that registered it."""
+    service, instance_id, node, _ = key
+    name = check.registered_from.removeprefix(BY_AGENT)
+    is_there = node == name or (service, instance_id) in catalog.nodes.with_id(name, instance_id)
+    return is_there and agent_session(catalog.checks.of_node(name)) is not None
 
 
 def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:

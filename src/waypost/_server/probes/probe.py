@@ -211,9 +211,14 @@ def where(check: Check) -> tuple[str, int, bool]:
     if check.kind == "http":
         url = urlsplit(check.target)
         is_tls = url.scheme == "https"
-        return url.hostname or "localhost", url.port or (443 if is_tls else 80), is_tls
+        return _dialled(url.hostname), url.port or (443 if is_tls else 80), is_tls
     host, port = split_host_port(check.target.partition("/")[0])
-    return host or "localhost", port, check.tls
+    return _dialled(host), port, check.tls
+
+
+def _dialled(host: str | None) -> str:
+    # Programs such as Nomad check the wildcard address that they listen on.
+    return "localhost" if not host or host in ("0.0.0.0", "::") else host
 
 
 def _head(check: Check) -> str:

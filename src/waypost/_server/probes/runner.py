@@ -9,6 +9,9 @@ probe is slow to complete, a second probe starts in parallel. A failure therefor
 failed probes, but is still detected within the interval plus the timeout. A new target has a grace
 period of one interval. In a cluster, another member runs the second probe (see ``peer_probes``).
 
+A check that was registered through an agent is probed by that agent. Its node only verifies that
+the agent exists, and deregisters the instance if the check stays critical.
+
 A node that has lost contact with the quorum keeps probing but writes no results. When it regains
 the quorum, it discards the failures that it has counted and the probes that are still running.
 Clients may have been unable to report TTL checks during the outage, so all TTLs restart as well.
@@ -27,18 +30,36 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from random import Random
 from typing import Final
 
 import msgspec
 
-from waypost._protocol.commands import Command, Outcome, ReapCheck, ReportCheck, encode_part
-from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName, alias_target
+from waypost._protocol.commands import (
+    Command,
+    Deregister,
+    DropNode,
+    Outcome,
+    ReapCheck,
+    ReportCheck,
+    encode_part,
+)
+from waypost._protocol.health_checks import (
+    BY_AGENT,
+    Check,
+    CheckKey,
+    CheckState,
+    NodeName,
+    alias_target,
+    is_agent_session,
+)
 from waypost._server.catalog.tables.lock_sessions import bound_check, depends_on
 from waypost._server.probes.alias import result_of_alias
 from waypost._server.probes.assignment import (
     at_host,
     from_outside,
+    has_agent,
     machine_host,
     owner_of,
     required_node,
@@ -96,6 +117,12 @@ RENEW_TTL: Final = "check-heard"
 
 The request body is the check key.
 """
+
+_NO_AGENT: Final = ProbeResult(
+    "critical", "The check was registered through an agent that no longer serves this instance."
+)
+_REMOVED_AT_ONCE: Final = 256
+"""The maximum number of a dead machine's instances per write, which keeps log entries small."""
 
 _decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -297,6 +324,10 @@ class CheckRunner:
         check = entry.state.check
         # Schedule the next probe within the interval, with jitter to spread the checks out.
         self._probe_in(entry, next_s(check, self._random.random()))
+        if check.registered_from.startswith(BY_AGENT):
+            if not has_agent(self._node.catalog, entry.key, check):
+                self._take_result(entry, _NO_AGENT, is_sure=True)
+            return
         if check.kind == "alias":
             entry.is_late = entry.is_proposing
             self._take_result(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
@@ -538,6 +569,8 @@ class CheckRunner:
             if state and is_pending and not entry.is_proposing and not self._is_kept(entry):
                 last = f" Last output: {state.output}" if state.output else ""
                 why = f"{TTL_EXPIRED} after {ttl_ms / 1000:g} s without a report.{last}"
+                if is_agent_session(state):
+                    why = "Agent not live or unreachable"
                 self._propose(entry, ProbeResult("critical", why))
             entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
         self._arm_ttl(entry)
@@ -578,7 +611,7 @@ class CheckRunner:
         if entry.reap is not None:
             entry.reap.cancel()
             entry.reap = None
-        if after_ms and state.service and state.status == "critical":
+        if after_ms and (state.service or is_agent_session(state)) and state.status == "critical":
             gone_ms = self._node.catalog.now_ms - state.since_ms
             delay_s = max(0, after_ms - gone_ms) / 1000
             entry.reap = self._loop.call_later(delay_s, self._reap, entry)
@@ -598,7 +631,17 @@ class CheckRunner:
             return
         if self._node.eviction_pause.keeps(entry.key):
             return
-        self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
+        if state.service:
+            self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
+            return
+        # An instance with a session is kept alive by its provider, and not by the agent.
+        catalog = self._node.catalog
+        keys = (
+            k for k in catalog.nodes.each_on(state.node) if not catalog.services.record(k).session
+        )
+        removals = [Deregister(*key) for key in islice(keys, _REMOVED_AT_ONCE)]
+        is_last = len(removals) < _REMOVED_AT_ONCE
+        self._offer(entry, *removals, *[DropNode(state.node)] * is_last)
 
     def _propose(self, entry: RosterEntry, result: ProbeResult) -> None:
         service, instance_id, node, check_id = entry.key
@@ -606,7 +649,7 @@ class CheckRunner:
             entry, ReportCheck(service, instance_id, node, check_id, result.status, result.output)
         )
 
-    def _offer(self, entry: RosterEntry, command: Command) -> None:
+    def _offer(self, entry: RosterEntry, *commands: Command) -> None:
         if self._is_cut_off or self._node.is_cut_off:
             return
         try:
@@ -616,7 +659,7 @@ class CheckRunner:
             return
         entry.is_proposing = True
         self._node.offer(
-            encode_part([command]), [command], _ProposalListener(entry, self._probe_in), 0
+            encode_part([*commands]), [*commands], _ProposalListener(entry, self._probe_in), 0
         )
 
     def _state(self, entry: RosterEntry) -> CheckState | None:

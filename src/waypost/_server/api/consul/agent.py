@@ -1,12 +1,14 @@
 """Handlers for ``/v1/agent`` and ``/v1/status``.
 
-In Consul, an agent runs on each machine, and a service id is unique only within that agent. Waypost
-has no agents, so every server acts as the agent for all of its clients. The Consul node that a
-request to ``/v1/agent`` refers to is the first of these that applies:
+In Consul, an agent runs on each machine, and a service id is unique only within that agent.
+Waypost's agents are optional and forward their requests, so every server runs these handlers for
+all machines. The Consul node that a request to ``/v1/agent`` refers to is the first of these that
+applies:
 
-1. The ``X-Waypost-Node`` header or the ``node`` parameter.
-2. The name of this server, if the client is on the same machine.
-3. The client's IP address.
+1. The name of the agent that forwarded the request.
+2. The ``X-Waypost-Node`` header or the ``node`` parameter.
+3. The name of this server, if the client is on the same machine.
+4. The client's IP address.
 
 A request can only read and change the services and checks on its own node. A service is written in
 a single log entry together with its node and its checks.
@@ -34,7 +36,16 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.health_checks import Check, CheckState, CheckStatus, NodeEntry
+from waypost._protocol.health_checks import (
+    ALIVE,
+    BY_AGENT,
+    DIALLED_KINDS,
+    Check,
+    CheckState,
+    CheckStatus,
+    NodeEntry,
+    agent_session,
+)
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._server.api.consul.blocking_queries import remaining
 from waypost._server.api.consul.bodies import (
@@ -45,7 +56,7 @@ from waypost._server.api.consul.bodies import (
     read_status,
     wanted,
 )
-from waypost._server.api.consul.call import JSON, Call, encode_json, encode_object
+from waypost._server.api.consul.call import JSON, Call, encode_array, encode_json, encode_object
 from waypost._server.api.consul.catalog_view import (
     MAINTENANCE,
     NodesView,
@@ -54,7 +65,7 @@ from waypost._server.api.consul.catalog_view import (
     put_by_id,
     services_on,
 )
-from waypost._server.api.consul.errors import PLAIN, ConsulError
+from waypost._server.api.consul.errors import PLAIN, USE_AGENT, ConsulError
 from waypost._server.api.consul.filters import CHECK_FIELDS, SERVICE_FIELDS, Test
 from waypost._server.api.consul.names import (
     is_plain_id,
@@ -72,6 +83,9 @@ from waypost.model import Instance, Record
 HEADER = "x-waypost-node"
 CONSUL_VERSION: Final = "1.16.4"
 """The Consul version that this API emulates. Clients use it to detect supported features."""
+_PROXY_HEADERS: Final = frozenset(("forwarded", "x-forwarded-for"))
+_MEMBER_ALIVE, _MEMBER_FAILED = 1, 4
+"""The values of a member's ``Status`` in Serf, Consul's gossip library."""
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 _CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
 _MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
@@ -106,6 +120,8 @@ class Agent:
     @property
     def address(self) -> str:
         """The node's address from the catalog, or the client's address if the catalog has none."""
+        if self._call.agent is not None:
+            return self._call.agent.address
         client_address, nodes = self._call.client_address, self.nodes
         here = nodes.servers.get(self._call.reads.name, "")
         return nodes.address(
@@ -198,10 +214,27 @@ def _is_same_service(instance: Instance, service_id: str, node: str) -> bool:
 
 
 def _node_of_call(call: Call) -> str:
-    named = call.query.headers.get(HEADER) or call.query.one("node")
-    if named:
-        return named
-    return call.reads.name if call.is_local else call.client_address
+    return _named_node(call) or (call.reads.name if call.is_local else call.client_address)
+
+
+def _named_node(call: Call) -> str:
+    """Return the node that the client or its agent has named, or "" if it must be guessed."""
+    if call.agent is not None:
+        return call.agent.name
+    return call.query.headers.get(HEADER) or call.query.one("node")
+
+
+def _require_own_node(call: Call) -> None:
+    """Refuse to list a node that the clients of a proxy share.
+
+    Programs such as Nomad deregister the listed services that they do not run.
+    """
+    if not _named_node(call) and not _PROXY_HEADERS.isdisjoint(call.query.headers):
+        raise ConsulError(
+            400,
+            "The request came through a proxy, so the client's machine is unknown. "
+            f"{USE_AGENT}, or start the nodes with --proxy-from.",
+        )
 
 
 # Read endpoints
@@ -239,6 +272,7 @@ async def self_(call: Call) -> BufferedResponse:
                 agent.node,
                 join_host_port(shown["Address"], split_host_port(state.address)[1]),
                 state.datacenter,
+                role="consul" if agent.is_server else "node",
             ),
             "Stats": {"consul": consul, "waypost": {"version": exact_version()}},
             "Meta": shown["Meta"],
@@ -247,9 +281,22 @@ async def self_(call: Call) -> BufferedResponse:
     )
 
 
-async def members(call: Call) -> BufferedResponse:
-    state = call.state
-    return call.plain([_member(*server, state.datacenter) for server in state.servers()])
+async def members(call: Call) -> AsgiResponse:
+    """Return the servers and the agents."""
+    catalog, datacenter = call.reads.catalog, call.state.datacenter
+    servers = dict(call.state.servers())
+
+    def of_agent(entry: NodeEntry) -> dict[str, Any] | None:
+        session = agent_session(catalog.checks.of_node(entry.name))
+        if session is None or entry.name in servers:
+            return None
+        status = _MEMBER_FAILED if session.status == "critical" else _MEMBER_ALIVE
+        member = _member(entry.name, join_host_port(entry.address, 0), datacenter, role="node")
+        return member | {"Status": status}
+
+    found = (_member(*server, datacenter) for server in servers.items())
+    agents = map(of_agent, list(catalog.nodes.entries.values()))
+    return response_of(call.formatted(await encode_array(chain(found, agents))), JSON, [])
 
 
 async def version(call: Call) -> BufferedResponse:
@@ -259,6 +306,7 @@ async def version(call: Call) -> BufferedResponse:
 
 async def services(call: Call) -> AsgiResponse:
     """Return the services on the node, ordered by service id."""
+    _require_own_node(call)
     test = call.filter(SERVICE_FIELDS)
     found = map(call.view().agent_service, await Agent(call).records())
     return await _keyed_by(call, "ID", ([each] for each in found), test)
@@ -266,11 +314,12 @@ async def services(call: Call) -> AsgiResponse:
 
 async def checks(call: Call) -> AsgiResponse:
     """Return the node's own checks and those of its services, keyed by check id."""
+    _require_own_node(call)
     test = call.filter(CHECK_FIELDS)
     agent, view = Agent(call), call.view()
     own, of_node = (
         map(view.own_checks, await agent.records()),
-        [view.stored_node_checks(agent.node)],
+        [[each for each in view.stored_node_checks(agent.node) if each["CheckID"] != ALIVE]],
     )
     found = chain(of_node, own) if call.reads.catalog.shows_checks("") else chain(own, of_node)
     return await _keyed_by(call, "CheckID", found, test)
@@ -334,14 +383,14 @@ async def _keyed_by(
     return response_of(call.formatted(parts), JSON, [])
 
 
-def _member(name: str, address: str, datacenter: str) -> dict[str, Any]:
+def _member(name: str, address: str, datacenter: str, role: str = "consul") -> dict[str, Any]:
     host, port = split_host_port(address)
     return {
         "Name": name,
         "Addr": host,
         "Port": port,
-        "Tags": {"role": "consul", "dc": datacenter},
-        "Status": 1,
+        "Tags": {"role": role, "dc": datacenter},
+        "Status": _MEMBER_ALIVE,
         "ProtocolMin": 1,
         "ProtocolMax": 5,
         "ProtocolCur": 2,
@@ -405,6 +454,12 @@ async def register_service(call: Call) -> BufferedResponse:
     forms = [form for form in forms if not form.is_empty]
     own = call.reads.catalog.checks.own((want.service, instance_id))
     known = {state.check.id: state for state in own}
+    if call.is_remote and not (_named_node(call) or want.form.address or forms or known):
+        raise ConsulError(
+            400,
+            "This service has neither an address nor a check, so only an agent can know where it "
+            f"runs and whether it is alive. {USE_AGENT}, or set Address or Check.",
+        )
     commands = [*_node_commands(agent, address), Register(instance)]
     given = set[str]()
     for number, form in enumerate(forms, 1):
@@ -490,10 +545,11 @@ async def _require_record(call: Call, *, is_leaving: bool) -> Record:
     if is_leaving and service_id:
         await call.withdraw(agent.node, service_id)
     if record is None:
+        shared = f" Containers share their services only through an agent. {USE_AGENT}."
         raise ConsulError(
             404,
             f'Unknown service ID "{service_id[:200]}". Ensure that the service ID is passed, not '
-            "the service name.",
+            f"the service name.{shared if call.is_remote else ''}",
         )
     return record
 
@@ -576,8 +632,17 @@ def _check_of_service(
 
 
 def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:
-    """Build a check for the registry to run, and verify that the client may add the check."""
+    """Build a check for the registry or the client's agent to run."""
+    if call.agent is not None and (form.args or form.scriptargs):
+        raise ConsulError(
+            400,
+            "Invalid check: An agent never runs a script that arrives through the API. Use a TTL "
+            "check, and let the script report its result.",
+        )
     check = read_check(form, check_id, name, alias_target(agent, form), call.scripts_on)
+    if call.agent is not None and check.kind in DIALLED_KINDS:
+        call.agent.require_grant()
+        return msgspec.structs.replace(check, registered_from=BY_AGENT + call.agent.name)
     (check,) = call.registry.checks_from(call.sender, (check,))
     return check
 

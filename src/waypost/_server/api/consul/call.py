@@ -34,6 +34,7 @@ from waypost._server.api.http_server.app import (
 )
 from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.registry.chunking import cooperatively, json_array
+from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -122,6 +123,17 @@ class Call:
         return self.registry.scripts_on if sender and is_loopback(sender) else ""
 
     @property
+    def agent(self) -> ForwardingAgent | None:
+        """The agent that forwarded the request, or None if the client connected directly."""
+        agent: ForwardingAgent | None = self._request.scope.get("agent")
+        return agent
+
+    @property
+    def is_remote(self) -> bool:
+        """True if the client is on another machine, and connected without an agent."""
+        return self.agent is None and not self.is_local
+
+    @property
     def is_local(self) -> bool:
         """True if the client is on this machine, whichever of its addresses the client used."""
         address = self.client_address
@@ -129,8 +141,8 @@ class Call:
 
     @property
     def sender(self) -> str:
-        """The client's address, or an empty string if a proxy forwarded the request."""
-        return sender_of(self.client_address, self.query.headers)
+        """The client's address, or "" if a proxy or an agent forwarded the request."""
+        return "" if self.agent else sender_of(self.client_address, self.query.headers)
 
     async def content(self) -> bytes:
         return await read_body(self._request)

@@ -3,8 +3,8 @@
 Every instance belongs to a Consul node: the node that it names, or else a node named after its
 host. Each registry server is also a node, and runs the service ``consul``.
 
-Every node has a ``serfHealth`` check, because Consul clients expect one. It always passes unless an
-external monitor sets its status. A broken client connection is reported by a check on the instance
+Every node has a ``serfHealth`` check, because Consul clients expect one. Only an agent or an
+external monitor can make it fail. A broken client connection is reported by a check on the instance
 instead, and losing a registry server must not take the services on the same machine out of
 rotation.
 
@@ -21,7 +21,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final
 
-from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
@@ -48,7 +48,6 @@ from waypost.model import (
     is_resolvable,
 )
 
-SERF: Final = "serfHealth"
 _KNOWN_MAX: Final = 4_096
 """The maximum number of entries in the node cache and in the address cache.
 
@@ -370,10 +369,10 @@ class CatalogView:
     def node_checks(self, node: str) -> list[dict[str, Any]]:
         """Render a node's checks, adding ``serfHealth`` if it was not registered."""
         shown = self.stored_node_checks(node)
-        if any(each["CheckID"] == SERF for each in shown):
+        if any(each["CheckID"] == ALIVE for each in shown):
             return shown
         alive = "Agent alive and reachable"
-        return [*shown, _synthetic_check(node, SERF, "Serf Health Status", "passing", "", alive)]
+        return [*shown, _synthetic_check(node, ALIVE, "Serf Health Status", "passing", "", alive)]
 
     def stored_node_checks(self, node: str) -> list[dict[str, Any]]:
         """Render the checks that were registered for a node."""

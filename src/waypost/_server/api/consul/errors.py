@@ -31,6 +31,8 @@ from waypost.errors import (
 )
 
 PLAIN: Final = b"text/plain; charset=utf-8"
+USE_AGENT: Final = "Run 'waypost agent' on the client's machine and connect to 127.0.0.1:8500"
+"""The advice for a request that only an agent can serve correctly."""
 _STATUSES: Final[dict[type[WaypostError], int]] = {
     Unauthenticated: 403,  # Clients read 401 as "ACL support disabled".
     Denied: 403,

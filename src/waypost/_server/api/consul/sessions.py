@@ -10,12 +10,12 @@ import msgspec
 
 from waypost._protocol.commands import OpenLockSession
 from waypost._protocol.durations import format_duration, parse_go_duration
+from waypost._protocol.health_checks import ALIVE, agent_session
 from waypost._server.api.consul.agent import Agent
 from waypost._server.api.consul.blocking_queries import LockSessionsTopic
 from waypost._server.api.consul.bodies import decode, read_ns
 from waypost._server.api.consul.call import Call, encode_array
-from waypost._server.api.consul.catalog_view import SERF
-from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.consul.errors import USE_AGENT, ConsulError
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession, split_check
@@ -98,7 +98,7 @@ async def create(call: Call) -> BufferedResponse:
     behavior: Literal["release", "delete"]
     behavior = "delete" if body.behavior == "delete" else "release"
     node_checks = body.nodechecks if body.checks is None else body.checks
-    node_checks = [SERF] if node_checks is None else node_checks
+    node_checks = [ALIVE] if node_checks is None else node_checks
     service_checks = [check.id for check in body.servicechecks]
     if body.node and not call.state.has_node(body.node):
         raise ConsulError(500, "Missing node registration")
@@ -112,6 +112,14 @@ async def create(call: Call) -> BufferedResponse:
         tuple(node_checks),
         tuple(service_checks),
     )
+    is_watched = opened.ttl_ms or service_checks or node_checks != [ALIVE]
+    has_agent = agent_session(call.reads.catalog.checks.of_node(opened.node)) is not None
+    if call.is_remote and not (is_watched or has_agent):
+        raise ConsulError(
+            400,
+            "This session has no TTL and its machine has no agent, so its locks would never be "
+            f"released if the machine died. {USE_AGENT}, or set a TTL.",
+        )
     try:
         revision, lock_session_id = await call.registry.keys.open(opened)
     except Invalid as error:

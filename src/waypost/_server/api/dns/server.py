@@ -10,6 +10,7 @@ from typing import Final
 
 from waypost._client.rng import random
 from waypost._protocol.identities import DNS, AuthMode
+from waypost._protocol.wire import AgentQuery
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
@@ -207,6 +208,18 @@ class DnsServer:
             self._forward(data, reply, connection.peer, connection.send, over_tcp=True)
         else:
             self._counts.ignored += 1
+
+    async def answer_agent(self, request: AgentQuery, sender: str) -> bytes:
+        """Return the reply to a query that an agent forwarded, or b"" if it should be ignored."""
+        data, over_tcp = request.query, request.over_tcp
+        reply = self._replies.reply(data, over_tcp)
+        if isinstance(reply, Question | Alias):
+            replies = asyncio.Queue[bytes]()
+            self._forward(data, reply, (sender,), replies.put_nowait, over_tcp=over_tcp)
+            reply = await replies.get()
+        if reply:
+            (self._counts.by_tcp if over_tcp else self._counts.by_udp).count(reply)
+        return reply or b""
 
     def _forward(
         self,

@@ -36,6 +36,7 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.chunking import pause
+from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX
@@ -76,9 +77,18 @@ class HttpConnection(asyncio.Protocol):
     """The server side of one HTTP connection."""
 
     def __init__(
-        self, server: "HttpServer", *, is_tls: bool = False, operator: Principal | None = None
+        self,
+        server: "HttpServer",
+        *,
+        is_tls: bool = False,
+        operator: Principal | None = None,
+        agent: ForwardingAgent | None = None,
     ) -> None:
-        """Create a connection. If ``operator`` is set, all requests run as that principal."""
+        """Create a connection.
+
+        If ``operator`` is set, all requests run as that principal. If ``agent`` is set, all
+        requests come from that agent's machine.
+        """
         self._server = server
         self._scheme = "https" if is_tls else "http"
         self._dispatcher = server.dispatcher
@@ -89,7 +99,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_deferred = False
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
-        self._common: dict[str, Any] = {"operator": operator}
+        self._common: dict[str, Any] = {"operator": operator, "agent": agent}
         """The ASGI scope entries that all requests on this connection share."""
         self._url = b""
         self._headers: list[tuple[bytes, bytes]] = []

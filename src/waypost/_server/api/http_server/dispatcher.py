@@ -130,7 +130,9 @@ class ApiDispatcher:
             headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
             client_info: ClientInfo = scope["client_info"]
             client_info.address, client_info.is_exposed = scope["client"][0], scope["is_exposed"]
-            client_info.is_relayed = not sender_of(client_info.address, headers)
+            client_info.is_relayed = bool(scope.get("agent")) or not sender_of(
+                client_info.address, headers
+            )
             principal = client_info.identify(self._token_of(scope, headers), token_hashes)
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.

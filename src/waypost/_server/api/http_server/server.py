@@ -5,12 +5,17 @@ import logging
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
+from starlette.types import Receive, Scope, Send
+
+from waypost._protocol.identities import AuthMode
+from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.connection import HttpConnection
-from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.pki.server_certificate import ServerCertificate
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import (
@@ -20,6 +25,7 @@ from waypost._server.transport.tls_listener import (
     listen,
     listen_on_loopback,
 )
+from waypost.errors import Unavailable
 from waypost.model._limits import HEAD_BYTES_MAX, URL_BYTES_MAX
 
 log = logging.getLogger("waypost.api.http")
@@ -65,12 +71,27 @@ A short interval avoids delaying the shutdown.
 """
 
 
+class Dispatcher(Protocol):
+    """The ASGI application behind an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
+
+    connection_tracker: ConnectionTracker
+    mode: AuthMode
+
+    def at_once(self, scope: Scope) -> AtOnce: ...
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None: ...
+
+    def close(self) -> None: ...
+
+    def abandon(self) -> None: ...
+
+
 class HttpServer:
-    """The HTTP and HTTPS listeners of one node."""
+    """The HTTP and HTTPS listeners of one node or agent."""
 
     def __init__(
         self,
-        dispatcher: ApiDispatcher,
+        dispatcher: Dispatcher,
         files: Files,
         host: str,
         port: int,
@@ -145,6 +166,12 @@ class HttpServer:
             )
         except OSError:  # The client has already disconnected.
             client.close()
+
+    def accept_tunnel(self, agent: ForwardingAgent, is_tls: bool) -> HttpConnection:
+        """Create the protocol for a connection that an agent has opened on the native port."""
+        if self.is_closing:
+            raise Unavailable("This node is shutting down. Try another node.")
+        return HttpConnection(self, is_tls=is_tls, agent=agent)
 
     def start_tls(
         self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue

@@ -17,12 +17,14 @@ import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
+from waypost._protocol.health_checks import NodeEntry, validate_node
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.catalog.permissions import OperationDenied
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, CLAIM, PEER_HELLO
@@ -88,7 +90,6 @@ class NativeConnection(asyncio.Protocol):
         "_outbox",
         "_reader",
         "_scheduler",
-        "_server",
         "_unfinished_bytes",
         "_unsent",
         "_writes_in_flight",
@@ -98,12 +99,13 @@ class NativeConnection(asyncio.Protocol):
         "is_slow",
         "is_tls",
         "last_contact_ns",
+        "server",
         "transport",
     )
 
     def __init__(self, node: Node, registry: NodeRegistry, server: "NativeServer") -> None:
         self._node = node
-        self._server = server
+        self.server = server
         self._scheduler = scheduler()
         self._reader = FrameReader(REQUEST_BYTES_MAX)
         self._handler = RequestHandler(self, node, registry)
@@ -143,7 +145,7 @@ class NativeConnection(asyncio.Protocol):
         self._is_open = True
         self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.client_info = self._node.connection_tracker.enter_by(NATIVE, transport)
-        self._server.entered(self)
+        self.server.entered(self)
         self._node.clients.connected()
 
     def data_received(self, data: bytes) -> None:
@@ -225,7 +227,7 @@ class NativeConnection(asyncio.Protocol):
         self.transport = None
         self._reader = FrameReader(0)
         self.client_info.leave()
-        self._server.left(self)
+        self.server.left(self)
         self._node.clients.disconnected()
 
     # Receiving
@@ -262,7 +264,32 @@ class NativeConnection(asyncio.Protocol):
                 )
             )
             return True
-        return bool(frames) and (self._hand_over_peer(frames) or self._reject_if_full())
+        return bool(frames) and (
+            self._hand_over_peer(frames) or self._reject_if_full() or self._open_tunnel(frames[0])
+        )
+
+    def _open_tunnel(self, frame: Frame) -> bool:
+        """Pass the connection to the HTTP server if the frame is from an agent, and return True."""
+        (kind, frame_id, body), transport = frame, self.transport
+        if kind != wire.AGENT_TUNNEL or transport is None:
+            return False
+        try:
+            tunnel = wire.decode_agent_tunnel(body)
+            validate_node(NodeEntry(tunnel.name, tunnel.address))
+            principal = self.client_info.identify(tunnel.token)
+            agent = ForwardingAgent(tunnel.name, tunnel.address, principal)
+            agent.require_grant()
+            http = self.server.accept_tunnel(agent, self.is_tls)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            self.abort()
+        except WaypostError as error:
+            self.hang_up(error)
+        else:
+            self._leave()
+            transport.write(encode_frame(wire.PIECE, frame_id, wire.encode(b"")))
+            transport.set_protocol(http)
+            http.connection_made(transport)
+        return True
 
     def _hand_over_peer(self, frames: list[Frame]) -> bool:
         """Pass the connection to the peer protocol if the first frame is from another cluster node.
@@ -444,7 +471,7 @@ class NativeConnection(asyncio.Protocol):
         # Buffer the frame so that several frames are sent in one write. Writing to the transport is
         # more expensive than building a typical response, especially with TLS.
         if not self._outbox:
-            self._server.flush_soon(self)
+            self.server.flush_soon(self)
         self._outbox += encode_frame(kind, frame_id, body)
         if len(self._outbox) >= _RECORD_BYTES:
             self.flush()

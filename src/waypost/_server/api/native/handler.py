@@ -13,6 +13,7 @@ invalid, none of the commands is proposed.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -54,6 +55,7 @@ from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
 from waypost._server.registry.chunking import cooperatively, pause, sorted_cooperatively
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.agents import RUN_AGENT
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost._server.registry.operations.services import NodeRegistry
@@ -129,8 +131,10 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.DRAIN,
     wire.VERIFY,
     wire.LOAD,
+    wire.AGENT_REPORT,
+    wire.AGENT_DNS,
 )
-"""The request kinds whose permission check depends on the service name.
+"""The request kinds whose permission check depends on the name of a service or a machine.
 
 The name is in the request body, so these requests are checked after the body has been decoded.
 """
@@ -431,6 +435,14 @@ class RequestHandler:
                 self._respond_later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
+            case wire.AGENT_REPORT:
+                report, agents = _bounded(wire.decode_agent_report(body)), self._registry.agents
+                self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), len(body))
+            case wire.AGENT_DNS:
+                query = _bounded(wire.decode_agent_query(body))
+                self._require(kind, RUN_AGENT, query.name)
+                answer = partial(self._connection.server.answer_dns, query, self._client_address)
+                self._respond_later(frame_id, wire.PIECE, answer, len(body))
             case wire.CLUSTER:
                 self._cluster(frame_id, _bounded(wire.decode_cluster_request(body)))
             case peer_frames.INVITED:

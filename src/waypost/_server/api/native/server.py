@@ -12,14 +12,18 @@ open until the lease expires.
 import asyncio
 import contextlib
 from collections import deque
-from typing import Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, NoReturn
 
+from waypost._protocol.wire import AgentQuery
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.registry.chunking import pause
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority
 from waypost._server.transport.port import NativePort
+from waypost.errors import Unavailable
 
 _IDLE_CHECK_S: Final = 1.0
 """The interval between checks for idle connections.
@@ -65,6 +69,13 @@ to another node, so shutdown continues without them.
 """
 
 
+def _not_served(*_: object) -> NoReturn:
+    raise Unavailable(
+        "This node is still starting, or the API that the agent needs is disabled. Start the "
+        "nodes without '--without dns' and '--without consul'."
+    )
+
+
 class NativeServer:
     """The native API server of one node."""
 
@@ -83,6 +94,10 @@ class NativeServer:
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
+        self.accept_tunnel: Callable[[ForwardingAgent, bool], asyncio.Protocol] = _not_served
+        """Returns the protocol for an agent's HTTP connection, given whether it uses TLS."""
+        self.answer_dns: Callable[[AgentQuery, str], Coroutine[Any, Any, bytes]] = _not_served
+        """Returns the reply to the DNS query of an agent, given the agent's IP address."""
 
     @property
     def connections(self) -> list[NativeConnection]:

@@ -5,14 +5,9 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.commands import OpenLockSession
-from waypost._protocol.health_checks import NodeName
+from waypost._protocol.health_checks import ALIVE, NodeName
 from waypost.model import Revision, ServiceName
 
-ALIVE: Final = "serfHealth"
-"""The id of the liveness check that Consul adds to every node.
-
-Waypost treats this check as always passing.
-"""
 _BOUND: Final = "\0"
 _DELAYS_RETAINED_MIN: Final = 64
 """The number of stored lock delays above which expired delays are removed.
@@ -117,6 +112,9 @@ def split_check(reference: str) -> tuple[ServiceName | None, str]:
 
 
 def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
-    """Return references to the node and service checks whose failure ends a lock session."""
+    """Return references to the node and service checks whose failure ends a lock session.
+
+    On a machine with an agent, ``ALIVE`` is stored as a bound reference, so it counts.
+    """
     checks = (*lock_session.node_checks, *lock_session.service_checks)
     return [each for each in checks if each != ALIVE]

@@ -34,12 +34,15 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import (
+    ALIVE,
     NodeName,
+    agent_session,
     validate_check,
     validate_check_id,
     validate_node,
     validate_node_name,
 )
+from waypost._protocol.versions import V3
 from waypost._server.catalog.lock_sessions import (
     LEASE_TTLS,
     lost_check,
@@ -48,7 +51,7 @@ from waypost._server.catalog.lock_sessions import (
 )
 from waypost._server.catalog.permissions import lock_session_id_of
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
-from waypost._server.catalog.tables.lock_sessions import ALIVE, LockSession, bound_check
+from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.chunking import pause
@@ -199,13 +202,15 @@ class KeyOperations:
         Raises:
             Invalid: The node has no such check that the principal may see.
         """
+        has_agent = agent_session(self._node.catalog.checks.of_node(node)) is not None
+        alive = bound_check("", ALIVE) if has_agent and self._node.catalog.version >= V3 else ALIVE
         if self._node.catalog.mode == "open" or set(check_ids) <= {ALIVE}:
-            return check_ids
+            return tuple(alive if each == ALIVE else each for each in check_ids)
         await self._node.barrier()
         references: list[str] = []
         for check_id in dict.fromkeys(check_ids):
             if check_id == ALIVE:
-                references.append(check_id)
+                references.append(alive)
             elif (state := nearest_check(self._visible().catalog, node, check_id)) is None:
                 raise Invalid(lost_check(node, check_id).message)
             else:

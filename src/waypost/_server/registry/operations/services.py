@@ -10,6 +10,7 @@ coroutines of ``NodeRegistry``.
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -60,6 +61,7 @@ from waypost._server.registry.diagnostics.node_reports import missing_services
 from waypost._server.registry.diagnostics.overview import Diagnostics
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.agents import AgentOperations
 from waypost._server.registry.operations.checks import CheckOperations
 from waypost._server.registry.operations.identities import IdentityOperations
 from waypost._server.registry.operations.incarnations import (
@@ -143,6 +145,7 @@ class NodeRegistry:
         self.drop_check = checks.drop_check
         self.report_check = checks.report_check
         self.put_node, self.drop_node = checks.put_node, checks.drop_node
+        self.agents = AgentOperations(node, checks, self.write, partial(write_for, node, None))
         self.keys = KeyOperations(node, self.write, self._visible)
         self.diagnostics = Diagnostics(node, self._visible)
 

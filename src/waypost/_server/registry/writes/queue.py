@@ -13,7 +13,7 @@ Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from waypost._protocol.commands import SINCE_VERSION, Origin, commands_of
+from waypost._protocol.commands import Origin, commands_of, version_needed
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import speedups
 from waypost._server.registry.engine import OrderedLog
@@ -265,7 +265,7 @@ class WriteQueue:
 
 def _too_new(commands: Iterable[object], version: int) -> Rejected | None:
     """Return an error if a command needs a higher cluster version, which older nodes may lack."""
-    needed = max((SINCE_VERSION.get(type(command), 0) for command in commands), default=0)
+    needed = max(map(version_needed, commands), default=0)
     if needed <= version:
         return None
     return Rejected(

@@ -1,0 +1,146 @@
+"""The ``waypost agent`` command, which serves the Consul API and DNS on one machine."""
+
+import asyncio
+import contextlib
+import errno
+import gc
+import json
+import signal
+import socket
+import sys
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Any
+
+import click
+
+from waypost._cli import exits
+from waypost._cli.options import address_option
+from waypost._cli.port_holder import listen_problem
+from waypost._cli.serve.log import log_to_stderr
+from waypost._cli.systemd import notify_systemd
+from waypost._cli.terminal import warn
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._server.agent.app import Agent, AgentConfig
+from waypost._server.transport.allowed_addresses import Network
+from waypost._server.transport.event_loop import new_event_loop
+from waypost._server.transport.fd_limits import raise_files_max
+
+_PORT = click.IntRange(0, 65_535)
+
+
+def _networks(text: str) -> tuple[Network, ...]:
+    return tuple(ip_network(each.strip(), strict=False) for each in text.split(",") if each)
+
+
+@click.command(short_help="Serve the Consul API and DNS on this machine.")
+@address_option
+@click.option(
+    "--name",
+    default=socket.gethostname,
+    metavar="MACHINE",
+    help="The name of this machine in the catalog. [default: the host name]",
+)
+@click.option(
+    "--advertise",
+    default="",
+    metavar="HOST",
+    help="The address of services that register without one. [default: the address from which "
+    "the agent reaches the registry]",
+)
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    show_default=True,
+    help="The address to listen on, in addition to 127.0.0.1. Use it to serve containers.",
+)
+@click.option("--http-port", type=_PORT, default=8500, show_default=True, help="The port for HTTP.")
+@click.option("--dns-port", type=_PORT, default=8600, show_default=True, help="The port for DNS.")
+@click.option(
+    "--default-token-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Use the token or connection string in FILE for local requests that have no token.",
+)
+@click.option(
+    "--default-token-from",
+    type=_networks,
+    default="",
+    metavar="CIDR[,CIDR]",
+    help="Also use the default token for clients in these networks, such as a container network.",
+)
+@click.option(
+    "--public-name",
+    "public_names",
+    multiple=True,
+    metavar="NAME",
+    help="Accept HTTP requests for this DNS name. Can be repeated.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Save the registrations here, so that the agent can repeat them after a restart.",
+)
+@click.option("-v", "--verbose", count=True, help="Include debug messages in the log.")
+def agent(server: str, verbose: int, **options: Any) -> int:
+    """Run an agent, for software that expects a Consul agent on every machine.
+
+    The agent serves the Consul API and DNS, runs this machine's health checks, and reports that
+    the machine is alive. If the output is not a terminal, the agent prints one line of JSON when
+    it is ready.
+
+    \b
+        waypost allow web-1 --agent web-1     (as an admin)
+        WAYPOST=... waypost agent             (on the machine web-1)
+
+    \b
+    Exit codes: 0 stopped, 4 token rejected, 64 usage error, 65 corrupt data,
+    71 cannot listen on the address.
+    """
+    config = AgentConfig(registry=parse_connection_string(server), **options)
+    log_to_stderr(verbose)
+    raise_files_max()
+    # The modules are loaded now, so collect the garbage of requests at Python's usual rate.
+    gc.freeze()
+    gc.set_threshold(2_000)
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        try:
+            runner.run(_run(config))
+        except OSError as error:
+            if error.filename is not None:
+                raise
+            ports = {"--http-port": config.http_port, "--dns-port": config.dns_port}
+            warn(listen_problem(error, config.host, ports))
+            if error.errno == errno.EADDRINUSE:
+                warn("A node on this machine needs other ports than the agent. See docs/agent.md.")
+            return exits.CANNOT_LISTEN
+    return exits.OK
+
+
+async def _run(config: AgentConfig) -> None:
+    running, stopping = Agent(config), asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        await running.start()
+        with contextlib.suppress(BrokenPipeError):
+            click.echo(_ready_line(running))
+        notify_systemd("READY=1")
+        await running.run_until(stopping)
+    finally:
+        await running.stop()
+
+
+def _ready_line(running: Agent) -> str:
+    session, addresses = running.session, running.addresses
+    if not sys.stdout.isatty():
+        state = {"name": session.name, "address": session.address, "problem": session.problem}
+        return json.dumps(addresses | state)
+    return (
+        f"The agent of {session.name} is listening: http://{addresses['http']} (Consul API), "
+        f"{addresses['dns']} (DNS)\n"
+        f"{session.problem or f'Services without an address get {session.address}.'}\n"
+        "Press Ctrl-C to stop."
+    )

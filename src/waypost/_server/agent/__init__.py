@@ -1,0 +1,13 @@
+"""The agent, an optional process that serves the Consul API and DNS on one machine.
+
+The agent has no catalog and no API handlers of its own. It forwards each request to a node, and
+adds the parts that need a process on the machine:
+
+- ``session`` connects to the cluster and proves that the machine is alive.
+- ``checks`` probes the machine's services.
+- ``consul`` and ``dns`` forward requests, and respond from a ``cache`` during an outage.
+- ``tunnels`` carries HTTP requests over the native port.
+- ``journal`` repeats the registrations that the registry has missed or lost.
+
+``app`` combines them. ``registry/operations/agents.py`` is the registry's side.
+"""

@@ -1,0 +1,128 @@
+"""Build an agent from its configuration, and start and stop it."""
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Final, cast
+
+import msgspec
+
+from waypost._protocol.connection_string import ConnectionString, parse_connection_string
+from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.identities import validate_token
+from waypost._server.agent.consul import HOLD_S, ConsulProxy
+from waypost._server.agent.dns import DnsProxy
+from waypost._server.agent.journal import Journal
+from waypost._server.agent.session import AgentSession
+from waypost._server.api.dns.settings import DOMAINS
+from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
+from waypost._server.api.http_server.server import HttpServer
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.connections import ConnectionTracker, ServingNode
+from waypost._server.registry.auth.limits import Limits
+from waypost._server.transport.allowed_addresses import Network
+from waypost._server.transport.fd_limits import Files
+from waypost.errors import Denied, Invalid, Unauthenticated
+
+REFRESH_S: Final = 1.0
+"""How often the agent reads the default token again, and closes stalled connections."""
+
+
+class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of an agent. ``waypost agent --help`` describes them."""
+
+    registry: ConnectionString
+    name: str
+    advertise: str = ""
+    host: str = "127.0.0.1"
+    http_port: int = 8500
+    dns_port: int = 8600
+    data_dir: Path | None = None
+    default_token_file: Path | None = None
+    default_token_from: tuple[Network, ...] = ()
+    public_names: tuple[str, ...] = ()
+
+
+class Agent:
+    """One agent and its listeners, on the current event loop."""
+
+    def __init__(self, config: AgentConfig) -> None:
+        """Load the agent's files. Raise ``Invalid`` or ``OSError`` if they are unusable."""
+        validate_node(NodeEntry(config.name, config.advertise))
+        self.addresses: dict[str, str] = {}
+        """The ``host:port`` of the "http" and "dns" listeners."""
+        self._config = config
+        self._default_token = _read_token(config.default_token_file)
+        self._journal = Journal(config.name, config.data_dir)
+        self.session = AgentSession(
+            config.registry,
+            config.name,
+            config.advertise,
+            self._journal,
+            lambda: self._default_token,
+        )
+        # The tracker limits each client's memory. It authenticates nobody, because the nodes do.
+        files = Files()
+        machine = SimpleNamespace(catalog=Catalog(), clock=time.monotonic_ns, files=files)
+        self._tracker = ConnectionTracker(cast("ServingNode", machine), Limits())
+        hosts = Hosts([config.name, *config.public_names, *names_of_this_machine()], DOMAINS)
+        proxy = ConsulProxy(
+            self.session, self._journal, self._tracker, hosts, config.default_token_from
+        )
+        self._http = HttpServer(proxy, files, config.host, config.http_port)
+        self._dns = DnsProxy(self.session, self._tracker)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Start listening, and wait briefly for the session. Call ``stop`` even after an error.
+
+        Raises:
+            OSError: A port or the data directory is unavailable.
+            WaypostError: The registry rejects the agent's token.
+        """
+        config, session = self._config, self.session
+        await self._journal.save()
+        self.addresses["http"] = join_host_port(*await self._http.start())
+        self.addresses["dns"] = join_host_port(*await self._dns.start(config.host, config.dns_port))
+        self._tasks = [asyncio.create_task(each) for each in (session.run(), self._refresh())]
+        while not (session.is_in_sync or session.refusal) and session.outage_s < HOLD_S:
+            await session.wait_for_change(HOLD_S - session.outage_s)
+        if isinstance(session.refusal, Denied | Invalid | Unauthenticated):
+            raise session.refusal
+
+    async def run_until(self, stopping: asyncio.Event) -> None:
+        """Wait for an event, or raise the error of a background task that has failed."""
+        waiting = asyncio.ensure_future(stopping.wait())
+        done, _ = await asyncio.wait([waiting, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
+        waiting.cancel()
+        for task in done:
+            task.result()
+
+    async def stop(self) -> None:
+        """Stop the agent. Its session stays open until it expires, so a restart is invisible."""
+        self._dns.stop()
+        await self._http.stop()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _refresh(self) -> None:
+        while True:
+            await asyncio.sleep(REFRESH_S)
+            self._tracker.tick(time.monotonic_ns())
+            # Keep the old token while its file is being replaced.
+            with contextlib.suppress(OSError, Invalid, Unauthenticated):
+                self._default_token = _read_token(self._config.default_token_file)
+
+
+def _read_token(file: Path | None) -> str:
+    """Read a file that holds a token or a connection string."""
+    if file is None:
+        return ""
+    text = file.read_text(errors="replace").strip()
+    token = parse_connection_string(text).token if "@" in text else text
+    validate_token(token)
+    return token

@@ -1,0 +1,326 @@
+"""Serve the Consul API by forwarding each request to a node.
+
+While no node can serve a request, the agent does the following:
+
+- A read gets the latest response for the same token, marked as stale. Reads of keys, sessions and
+  events must allow stale data, because a lock holder relies on errors to learn of an outage.
+- A change to this machine's services and checks is added to the journal, as in Consul.
+- Any other request fails.
+
+The last two wait for ``HOLD_S`` first, so a failover or an election is invisible.
+"""
+
+import asyncio
+import logging
+import math
+import re
+import time
+from collections.abc import Collection, Hashable
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+from starlette.requests import Request as HttpRequest
+from starlette.types import Receive, Scope, Send
+
+from waypost._protocol.identities import AuthMode
+from waypost._protocol.ip import is_loopback, read_address
+from waypost._server.agent.cache import Cache
+from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
+from waypost._server.agent.session import AgentSession, is_outage
+from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
+from waypost._server.api.consul.errors import PLAIN, ConsulError, error_response
+from waypost._server.api.consul.query import ConsulQuery
+from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.disconnects import ClientGone
+from waypost._server.api.http_server.hosts import Hosts
+from waypost._server.api.http_server.requests import check_head, check_origin, read_body, sender_of
+from waypost._server.api.http_server.tokens import query_token, sent_token
+from waypost._server.registry.auth.connections import ConnectionTracker
+from waypost._server.transport.allowed_addresses import Network
+from waypost.errors import Denied, Unavailable, WaypostError
+
+log = logging.getLogger("waypost.agent")
+
+HOLD_S: Final = 5.0
+"""How long after the start of an outage requests wait for it to end, which outlasts an election."""
+RETRY_S: Final = 0.2
+"""The delay before a request is sent again, which keeps a refusing node from being flooded."""
+CACHE_BYTES: Final = 8 << 20
+"""The size of the response cache, which fits the health entries of about 5,000 instances."""
+_TOKEN: Final = re.compile(r"[!-~]*")
+_FORWARDED_HEADERS: Final = (
+    b"accept",
+    b"cache-control",
+    b"x-consul-namespace",
+    b"x-consul-partition",
+)
+_MODE_PARAMETERS: Final = (
+    b"cached",
+    b"consistent",
+    b"hash",
+    b"index",
+    b"max_stale",
+    b"stale",
+    b"wait",
+)
+"""The parameters that choose when and where a read is served, but not its subject."""
+_ALWAYS_CACHED: Final = (
+    "/v1/catalog/",
+    "/v1/health/",
+    "/v1/agent/self",
+    "/v1/agent/service",
+    "/v1/agent/checks",
+)
+_CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
+
+
+class ConsulProxy:
+    """The ASGI application on an agent's HTTP port."""
+
+    mode: AuthMode = "open"
+
+    def __init__(
+        self,
+        session: AgentSession,
+        journal: Journal,
+        connection_tracker: ConnectionTracker,
+        hosts: Hosts,
+        trusted: Collection[Network],
+    ) -> None:
+        """Clients on this machine and in the ``trusted`` networks get the default token."""
+        self.connection_tracker = connection_tracker
+        self._session = session
+        self._journal = journal
+        self._hosts = hosts
+        self._trusted = trusted
+        self._cache = Cache[BufferedResponse](CACHE_BYTES)
+        self._reads: set[asyncio.Task[BufferedResponse]] = set()
+
+    def at_once(self, scope: Scope) -> None:
+        """Return None, because every request needs a task."""
+
+    def close(self) -> None:
+        """Cancel the reads in progress, which include the blocking queries."""
+        for task in self._reads:
+            task.cancel()
+
+    abandon = close
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one ASGI request."""
+        try:
+            response = await self._respond(HttpRequest(scope, receive))
+        except ClientGone:
+            return
+        except WaypostError as error:
+            response = error_response(error)
+        await response(scope, receive, send)
+
+    async def _respond(self, http: HttpRequest) -> BufferedResponse:
+        scope, path = http.scope, http.scope["path"]
+        check_head(scope)
+        if path in ("/healthz", "/readyz"):
+            problem = self._session.problem if path == "/readyz" else ""
+            return BufferedResponse.of(
+                f"{problem or 'ok'}\n".encode(), 503 if problem else 200, PLAIN
+            )
+        if not path.lstrip("/").startswith("v1/"):
+            raise ConsulError(
+                404, "An agent serves only the Consul API, under /v1/. Send the request to a node."
+            )
+        headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
+        query = ConsulQuery(scope["query_string"], headers)
+        method = "GET" if http.method == "HEAD" else http.method
+        if method != "GET":
+            check_origin(http)
+        request = Request(
+            method,
+            _without(scope["raw_path"] + b"?" + scope["query_string"], (b"token",)),
+            self._token_of(scope, headers),
+            await read_body(http),
+            [each for each in scope["headers"] if each[0] in _FORWARDED_HEADERS],
+        )
+        if method != "GET":
+            return await self._write(path, request)
+        # A blocking query holds a connection to the node, so end it when the client leaves.
+        task = asyncio.ensure_future(self._read(path, request, query))
+        self._reads.add(task)
+        gone = asyncio.ensure_future(_until_gone(http.receive))
+        await asyncio.wait([task, gone], return_when=asyncio.FIRST_COMPLETED)
+        self._reads.discard(task)
+        gone.cancel()
+        if task.cancel() or task.cancelled():
+            raise ClientGone
+        return task.result()
+
+    def _token_of(self, scope: Scope, headers: dict[str, str]) -> str:
+        """Return the client's token, "" for the default token, or ``NO_TOKEN``."""
+        token = query_token(scope["query_string"]) or sent_token(headers)
+        if not _TOKEN.fullmatch(token):
+            raise Denied("The token contains spaces or special characters. Copy it again.")
+        # A web page can invent a token, and an open registry would accept it.
+        self._hosts.check(scope)
+        # A proxy, a browser or a health check may act for a client that is not on this machine.
+        sender = sender_of(scope["client"][0], headers)
+        address = read_address(sender)
+        is_trusted = address is not None and (
+            is_loopback(sender)
+            or sender == scope["own_host"]
+            or any(address in network for network in self._trusted)
+        )
+        return token or ("" if is_trusted else NO_TOKEN)
+
+    # Reads
+
+    async def _read(self, path: str, request: Request, query: ConsulQuery) -> BufferedResponse:
+        session, failed_s = self._session, time.monotonic()
+        is_blocking = bool(query.index or query.one("hash"))
+        ends_s = failed_s + (query.wait_s if is_blocking else 0)
+        subject = _without(request.target, _MODE_PARAMETERS)
+        key = request.token or session.default_token(), subject
+        while True:
+            failure = session.problem
+            if self._may_forward(path):
+                sent_s = time.monotonic()
+                try:
+                    response = await session.send(request)
+                except Unavailable as error:
+                    failure = error.message
+                    if not isinstance(error, NotSent) and time.monotonic() - sent_s > RETRY_S:
+                        failed_s = time.monotonic()
+                else:
+                    self._remember(path, key, response, len(subject) + len(key[0]))
+                    return response
+            may_hold = self._may_hold(failed_s)
+            # Prefer a node that responds again in a moment, unless the agent has no node at all.
+            cached = (
+                self._find(path, key, query) if session.tunnels is None or not may_hold else None
+            )
+            left_s = ends_s - time.monotonic()
+            if cached is None and not may_hold:
+                raise _unreachable(failure)
+            if cached is not None and (left_s <= 0 or _index_of(cached) > query.index > 0):
+                return cached
+            is_parked = cached is not None and session.tunnels is None
+            await session.wait_for_change(left_s if is_parked else RETRY_S)
+            if is_blocking:
+                wait_ms = max(1, round((ends_s - time.monotonic()) * 1000))
+                target = _without(request.target, (b"wait",)) + b"&wait=%dms" % wait_ms
+                request = msgspec.structs.replace(request, target=target)
+
+    def _may_forward(self, path: str) -> bool:
+        """Return True if a node can serve a read now."""
+        session = self._session
+        if session.is_in_sync or session.tunnels is None or not path.startswith("/v1/agent/"):
+            return session.tunnels is not None
+        # A node lists this machine's services completely only after it has received the journal.
+        return session.refusal is None and session.outage_s >= HOLD_S
+
+    def _remember(self, path: str, key: Hashable, response: BufferedResponse, size: int) -> None:
+        if not path.startswith((*_ALWAYS_CACHED, *_CACHED_IF_STALE)):
+            return
+        if response.status_code in (200, 404):
+            self._cache.put(key, response, size + len(response.body))
+        elif response.status_code in (401, 403):
+            self._cache.drop(key)
+
+    def _find(self, path: str, key: Hashable, query: ConsulQuery) -> BufferedResponse | None:
+        """Return the cached response with the headers of a stale read, if the query allows it."""
+        found = self._cache.find(key, self._session.outage_s)
+        if found is None or query.consistency == "consistent" or self._session.refusal:
+            return None
+        response, age_s = found
+        allows_stale = query.consistency == "stale" or query.is_cached
+        if 0 <= query.max_stale_ms < age_s * 1000 or not (
+            allows_stale or path.startswith(_ALWAYS_CACHED)
+        ):
+            return None
+        headers = dict(response.headers)
+        age_s += int(headers.get(b"x-consul-lastcontact", 0)) / 1000
+        headers |= {
+            b"x-consul-knownleader": b"false",
+            b"x-consul-lastcontact": b"%d" % math.ceil(age_s * 1000),
+            b"x-consul-effective-consistency": b"stale",
+            b"x-cache": b"HIT",
+            b"age": b"%d" % age_s,
+        }
+        return BufferedResponse(response.status_code, list(headers.items()), response.body)
+
+    def _may_hold(self, failed_s: float) -> bool:
+        """Return True if a request that has been failing since ``failed_s`` should keep waiting."""
+        session = self._session
+        waited_s = time.monotonic() - failed_s if session.is_in_sync else session.outage_s
+        return waited_s < HOLD_S and session.refusal is None
+
+    # Writes
+
+    async def _write(self, path: str, request: Request) -> BufferedResponse:
+        session, began_s = self._session, time.monotonic()
+        entry = entry_of(path, request)
+        if entry is not None and not (entry.is_removal and session.is_in_sync):
+            self._journal.require_room(entry)
+        is_idempotent = entry is not None or path.startswith("/v1/session/renew/")
+        failure = ""
+        while True:
+            if session.is_in_sync:
+                try:
+                    response = await session.send(request)
+                except Unavailable as error:
+                    if not (is_idempotent or isinstance(error, NotSent)):
+                        raise
+                    failure = error.message
+                else:
+                    if entry is not None and response.status_code == 200:
+                        await self._record(entry, is_applied=True)
+                    if not (is_idempotent and is_outage(response)):
+                        return response
+                    failure = response.body.decode(errors="replace")
+            if not self._may_hold(began_s):
+                break
+            await session.wait_for_change(RETRY_S)
+        failure = session.problem or failure
+        if entry is None or session.refusal is not None:
+            raise _unreachable(failure)
+        validate_checks(entry)
+        self._journal.require_room(entry)
+        session.lose_sync(failure)
+        await self._record(entry, is_applied=False)
+        return BufferedResponse.of()
+
+    async def _record(self, entry: Entry, *, is_applied: bool) -> None:
+        self._journal.add(entry)
+        if is_applied:
+            self._journal.confirm(entry)
+        if entry.kind != "status":
+            self._session.report_soon()
+        try:
+            await self._journal.save()
+        except OSError as error:
+            message = f"The agent cannot save its registrations ({error}). Repair its --data-dir."
+            log.error("%s", message)
+            if not is_applied:
+                raise ConsulError(500, message) from None
+
+
+async def _until_gone(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass
+
+
+def _without(target: bytes, names: Collection[bytes]) -> bytes:
+    """Remove parameters from the query of a request target."""
+    path, _, query = target.partition(b"?")
+    pairs = [
+        p for p in query.split(b"&") if p and unquote_to_bytes(p.partition(b"=")[0]) not in names
+    ]
+    return path + b"?" + b"&".join(pairs) if pairs else path
+
+
+def _index_of(response: BufferedResponse) -> int:
+    return int(dict(response.headers).get(b"x-consul-index", 0))
+
+
+def _unreachable(why: str) -> ConsulError:
+    # Consul's clients recognize these words as a temporary error.
+    return ConsulError(500, f"No cluster leader: {why}")

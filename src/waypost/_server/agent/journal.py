@@ -1,0 +1,218 @@
+"""Remember the requests that describe this machine, so that they can be sent again.
+
+The journal holds the latest request about each service, check and maintenance flag. A request is
+*pending* if the registry has not confirmed it: it arrived during an outage, or the registry has
+since lost the agent's session. A confirmed request is forgotten once the catalog no longer lists
+its subject, so the agent does not undo a removal by an operator or by a failing check.
+
+Each request is repeated with the token that it arrived with, so the agent's token needs no grant
+for any service.
+"""
+
+import asyncio
+import itertools
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._protocol.wire import AgentEntries
+from waypost._server.agent.tunnels import Request
+from waypost._server.api.consul.agent import NODE_MAINTENANCE
+from waypost._server.api.consul.bodies import CheckForm, ServiceForm, decode, read_check, wanted
+from waypost._server.api.consul.names import qualified_id
+from waypost._server.pki.private_files import replace_private
+from waypost.errors import CorruptData, Overloaded
+
+FILE: Final = "registrations"
+BYTES_MAX: Final = 8 << 20
+"""The maximum size of the journal, which fits about 10,000 ordinary registrations."""
+_ENTRY_BYTES: Final = 512
+"""The approximate memory that an entry uses in addition to its request."""
+
+Kind = Literal["service", "check", "maintenance", "status"]
+_KINDS_BY_PATH: Final[dict[str, Kind]] = {
+    "service/deregister": "service",
+    "service/maintenance": "maintenance",
+    "check/deregister": "check",
+    "check/pass": "status",
+    "check/warn": "status",
+    "check/fail": "status",
+    "check/update": "status",
+}
+
+
+class Entry(msgspec.Struct):
+    """A request that changes one service, check or maintenance flag."""
+
+    kind: Kind
+    id: str
+    """The id of the service or check, or "" for the maintenance flag of the whole machine."""
+    request: Request
+    is_removal: bool = False
+    is_inline: bool = False
+    """True if the request removes a check that was registered together with its service."""
+    is_pending: bool = True
+    attempts: int = 0
+    """The number of times that the request has failed with an error that may be temporary."""
+    arrived_s: float = msgspec.field(default_factory=time.monotonic)
+    confirmed: int = 0
+    """The position of the registry's confirmation in the journal's sequence of events."""
+
+    @property
+    def key(self) -> tuple[Kind, str, str]:
+        """The subject. It includes the token, so that no client can replace another's entry."""
+        return self.kind, self.id, self.request.token
+
+    @property
+    def size(self) -> int:
+        return _ENTRY_BYTES + len(self.request.body) + 2 * len(self.request.target)
+
+
+class _Saved(msgspec.Struct):
+    session: str
+    entries: list[Entry]
+
+
+def entry_of(path: str, request: Request) -> Entry | None:
+    """Return the entry for a request, or None if it is not about this machine.
+
+    Raises:
+        ConsulError: The body is invalid.
+    """
+    if request.method != "PUT" or not path.startswith("/v1/agent/"):
+        return None
+    path = path.removeprefix("/v1/agent/")
+    if path == "service/register":
+        return Entry("service", wanted(decode(request.body, ServiceForm)).service_id, request)
+    if path == "check/register":
+        form = decode(request.body, CheckForm)
+        return Entry("check", form.checkid or form.id or form.name, request)
+    if path == "maintenance":
+        return Entry("maintenance", "", request)
+    noun, verb, subject, *_ = [*path.split("/", 2), "", ""]
+    kind = _KINDS_BY_PATH.get(f"{noun}/{verb}")
+    return Entry(kind, subject, request, verb == "deregister") if kind and subject else None
+
+
+def validate_checks(entry: Entry) -> None:
+    """Raise ``ConsulError`` if the registry would reject a check in a registration."""
+    if not entry.is_removal and entry.kind in ("service", "check"):
+        for form in _check_forms(entry):
+            read_check(form, "check", "", "service/instance")
+
+
+def _check_forms(entry: Entry) -> list[CheckForm]:
+    if entry.kind == "check":
+        return [decode(entry.request.body, CheckForm)]
+    form = decode(entry.request.body, ServiceForm)
+    return [each for each in (form.check, *form.checks) if each and not each.is_empty]
+
+
+class Journal:
+    """The entries of one agent, in order of arrival."""
+
+    def __init__(self, name: str, data_dir: Path | None) -> None:
+        """Load the journal from ``data_dir``, or keep it in memory if that is None."""
+        self._name = name
+        self._file = None if data_dir is None else data_dir / FILE
+        self._session = ""
+        self._entries: dict[tuple[Kind, str, str], Entry] = {}
+        self._events = itertools.count(1)
+        self._is_saved = False
+        self._saving = asyncio.Lock()
+        if self._file is not None and self._file.exists():
+            try:
+                saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_Saved)
+            except msgspec.DecodeError as error:
+                raise CorruptData(
+                    f"The file {self._file} is damaged ({error}). Delete it, and restart the "
+                    "programs that register through this agent."
+                ) from None
+            self._session = saved.session
+            for entry in saved.entries:
+                entry.confirmed = 0
+                self._entries[entry.key] = entry
+
+    def mark(self) -> int:
+        """Return a position that is after all confirmations so far."""
+        return next(self._events)
+
+    def require_room(self, entry: Entry) -> None:
+        """Raise ``Overloaded`` if the journal cannot take another entry."""
+        if entry.key not in self._entries and (
+            entry.size + sum(each.size for each in self._entries.values()) > BYTES_MAX
+        ):
+            raise Overloaded(
+                f"This agent holds {BYTES_MAX} bytes of registrations. Deregister some services."
+            )
+
+    def add(self, entry: Entry) -> None:
+        """Add a pending entry."""
+        before = self._entries.get(entry.key)
+        if entry.kind == "check" and entry.is_removal:
+            entry.is_inline = before is None or before.is_inline
+        # A service that is registered again keeps its position, because its checks need it.
+        if entry.kind != "service" or entry.is_removal:
+            self._entries.pop(entry.key, None)
+        self._entries[entry.key] = entry
+        self._is_saved &= entry.kind == "status"
+
+    def confirm(self, entry: Entry) -> None:
+        """Record that the registry has applied an entry."""
+        entry.is_pending, entry.confirmed = False, self.mark()
+        self._is_saved &= entry.kind == "status"
+
+    def drop(self, entry: Entry) -> None:
+        if self._entries.get(entry.key) is entry:
+            del self._entries[entry.key]
+            self._is_saved &= entry.kind == "status"
+
+    def pending(self) -> Iterator[Entry]:
+        """Yield the pending entries in order, including those that are added meanwhile."""
+        while batch := [each for each in self._entries.values() if each.is_pending]:
+            yield from (each for each in batch if self._entries.get(each.key) is each)
+
+    def reconcile(self, session: str, listed: AgentEntries, mark: int) -> None:
+        """Compare the journal with the catalog, which was read after position ``mark``."""
+        if session != self._session:
+            self._session, self._is_saved = session, False
+            for entry in self._entries.values():
+                entry.is_pending = True
+            return
+        instances, owners = set(listed.instances), set[str]()
+        for entry in list(self._entries.values()):
+            if entry.kind == "service" and not entry.is_removal:
+                owners.add(entry.request.token)
+            if entry.is_pending or entry.confirmed > mark:
+                continue
+            if entry.is_removal:
+                # Repeating an earlier registration would bring back a check that came with it.
+                is_needed = entry.is_inline and entry.request.token in owners
+                is_needed &= entry.id not in listed.ttls_ms
+            elif entry.kind in ("check", "status"):
+                is_needed = entry.id in listed.ttls_ms
+            elif entry.id:
+                is_needed = bool({entry.id, qualified_id(entry.id, self._name)} & instances)
+            else:
+                is_needed = NODE_MAINTENANCE in listed.ttls_ms
+            if not is_needed:
+                self.drop(entry)
+
+    async def save(self) -> None:
+        """Write the journal to its file if it has changed. Raise ``OSError`` on failure."""
+        if self._file is None:
+            return
+        async with self._saving:
+            if self._is_saved:
+                return
+            # The status of a TTL check changes often, and is outdated after a restart.
+            entries = [each for each in self._entries.values() if each.kind != "status"]
+            content, self._is_saved = msgspec.msgpack.encode(_Saved(self._session, entries)), True
+            try:
+                await asyncio.to_thread(replace_private, self._file, content)
+            except OSError:
+                self._is_saved = False
+                raise

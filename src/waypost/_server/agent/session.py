@@ -1,0 +1,269 @@
+"""Connect an agent to the cluster, renew its session, and repeat its pending registrations.
+
+The client library's ``Channel`` chooses the node and fails over. The agent is in one of these
+states:
+
+- *Disconnected*: no node responds, so reads come from the cache.
+- *Connected*: a node responds and serves reads, but it may have no quorum.
+- *In sync*: the session is open and the registry has all registrations.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from waypost._client.channel import Channel
+from waypost._client.connection import Connection
+from waypost._client.options import ConnectOptions
+from waypost._protocol import wire
+from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.ip import is_loopback
+from waypost._server.agent.checks import LocalChecks
+from waypost._server.agent.journal import Entry, Journal
+from waypost._server.agent.tunnels import Request, Tunnels
+from waypost._server.api.http_server.app import BufferedResponse
+from waypost.errors import (
+    Denied,
+    Invalid,
+    Rejected,
+    Unauthenticated,
+    Unavailable,
+    WaypostError,
+)
+
+log = logging.getLogger("waypost.agent")
+
+REPORT_S: Final = 1.0
+"""The time between reports, which is a sixth of the session's TTL."""
+REPORT_TIMEOUT_S: Final = 2.0
+"""The timeout for a report, after which the session's TTL leaves time for another one."""
+BATCH_S: Final = 0.02
+"""The minimum time between reports, so that simultaneous changes share one."""
+ATTEMPTS_MAX: Final = 5
+"""How often a pending request is sent while it fails with an error that may be permanent."""
+
+
+def is_outage(response: BufferedResponse) -> bool:
+    """Return True if a node rejected a request because it has no quorum."""
+    return response.status_code == 503 or (
+        response.status_code == 500 and response.body.startswith(b"No cluster leader")
+    )
+
+
+class AgentSession:
+    """The connection and session of one agent."""
+
+    def __init__(
+        self,
+        registry: ConnectionString,
+        name: str,
+        advertise: str,
+        journal: Journal,
+        default_token: Callable[[], str],
+    ) -> None:
+        self.name = name
+        self.address = self._advertise = advertise
+        self.tunnels: Tunnels | None = None
+        """The HTTP connections to the current node, or None while disconnected."""
+        self.is_in_sync = False
+        self.refusal: WaypostError | None = None
+        """The reason why the registry rejects this agent, if it does."""
+        self.default_token = default_token
+        self._why = "The agent has not reached the registry yet."
+        self._lost_s = time.monotonic()
+        self._registry = registry
+        self._journal = journal
+        self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
+        self._checks = LocalChecks(self.report_soon)
+        self._digest = b""
+        self._listed = wire.AgentEntries([], {}, [])
+        self._is_report_due = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._replaying: asyncio.Task[None] | None = None
+
+    @property
+    def connection(self) -> Connection | None:
+        """The native connection, or None while disconnected."""
+        return self._channel.connection if self.tunnels is not None else None
+
+    @property
+    def outage_s(self) -> float:
+        """The time since the agent was last in sync, in seconds."""
+        return 0 if self.is_in_sync else time.monotonic() - self._lost_s
+
+    @property
+    def problem(self) -> str:
+        """The reason why the agent is not in sync, or "" if it is."""
+        return "" if self.is_in_sync else self._why
+
+    async def wait_for_change(self, timeout_s: float) -> None:
+        """Wait until the state may have changed, or until the timeout."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._changed.wait()
+
+    def report_soon(self) -> None:
+        self._is_report_due.set()
+
+    async def send(self, request: Request) -> BufferedResponse:
+        """Send a request to the current node. See ``Tunnels.send`` for the errors."""
+        assert self.tunnels is not None, "The agent must be connected."
+        return await self.tunnels.send(request, request.token or self.default_token())
+
+    def lose_sync(self, why: str) -> None:
+        """Record that the registry may miss some changes, until the next report succeeds."""
+        if self.is_in_sync:
+            self._lost_s = time.monotonic()
+        self.is_in_sync, self._why = False, why
+
+    # ChannelListener
+
+    def connected(self, connection: Connection) -> None:
+        self._close_tunnels()
+        self._digest, self.refusal = b"", None
+        self.address = self._advertise or connection.local_host
+        if is_loopback(self.address) and not self._advertise:
+            self.address = connection.welcome.public_host or self.address
+        self._open_tunnels(connection)
+        self.report_soon()
+
+    def disconnected(self) -> None:
+        self._close_tunnels()
+        self.lose_sync("The agent has lost its connection to the registry.")
+
+    def _open_tunnels(self, connection: Connection) -> None:
+        with contextlib.suppress(Unavailable):  # Keep the old token while its file is replaced.
+            self._registry = self._registry.present()
+        hello = wire.AgentTunnel(self.name, self.address, self._registry.token)
+        self.tunnels = Tunnels(connection.address, self._registry.fingerprint, hello)
+        self._notify()
+
+    def _close_tunnels(self) -> None:
+        if self.tunnels is not None:
+            self.tunnels.close()
+        self.tunnels = None
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+    # Reports
+
+    async def run(self) -> None:
+        """Connect and send reports until the task is canceled."""
+        self._channel.hurry(round(REPORT_S * 1000))
+        self._channel.open(self)
+        logged = ""
+        try:
+            while True:
+                self._is_report_due.clear()
+                next_s = time.monotonic() + REPORT_S
+                if why := await self._try_report():
+                    self.lose_sync(why)
+                    self._notify()
+                    if why != logged:
+                        log.warning("%s", why)
+                elif logged:
+                    log.info("The session of %s is open.", self.name)
+                logged = why
+                await asyncio.sleep(BATCH_S)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(next_s - time.monotonic()):
+                        await self._is_report_due.wait()
+        finally:
+            if self._replaying is not None:
+                self._replaying.cancel()
+            self._checks.update(())
+            self._close_tunnels()
+            await self._channel.close()
+
+    async def _try_report(self) -> str:
+        """Send a report. Return the reason why it failed, or "" if it succeeded."""
+        connection = self._channel.connection
+        if connection is None:
+            self.refusal = self._channel.refusal
+            return (
+                self.refusal.message if self.refusal else self._channel.why_unreachable or self._why
+            )
+        try:
+            async with asyncio.timeout(REPORT_TIMEOUT_S):
+                await self._report(connection)
+        except TimeoutError:
+            if connection is self._channel.connection and connection.is_silent:
+                self._close_tunnels()
+            return f"The node at {connection.address} did not confirm the agent's session in time."
+        except WaypostError as error:
+            if isinstance(error, Denied | Invalid | Rejected | Unauthenticated):
+                self.refusal = error
+            return error.message
+        finally:
+            if (
+                self.tunnels is None
+                and connection is self._channel.connection
+                and not connection.is_silent
+            ):
+                self._open_tunnels(connection)
+        return ""
+
+    async def _report(self, connection: Connection) -> None:
+        mark = self._journal.mark()
+        report = wire.AgentReport(self.name, self.address, self._digest, self._checks.results())
+        body = await connection.request(wire.AGENT_REPORT, wire.encode(report))
+        if connection is not self._channel.connection:
+            return  # The old node may not have the writes that were sent to the new one.
+        state = wire.decode_agent_state(body)
+        self._digest, self.refusal = state.digest, None
+        if state.entries is not None:
+            self._listed = state.entries
+            self._checks.update(state.entries.probed)
+        self._journal.reconcile(state.session, self._listed, mark)
+        if self._replaying is None or self._replaying.done():
+            self._replaying = asyncio.get_running_loop().create_task(self._replay())
+
+    async def _replay(self) -> None:
+        """Send the pending requests in order, and enter the state "in sync" if none is left."""
+        for entry in self._journal.pending():
+            self.lose_sync("The agent is sending its registrations to the registry.")
+            if not await self._repeat(entry):
+                break
+            self.report_soon()
+        else:
+            if not self.is_in_sync and self.tunnels is not None:
+                self.is_in_sync = True
+                self._notify()
+        try:
+            await self._journal.save()
+        except OSError as error:
+            log.debug("Cannot save the registrations: %s", error)
+
+    async def _repeat(self, entry: Entry) -> bool:
+        """Send a pending request. Return False if it must be sent again after the next report."""
+        if entry.kind == "status":
+            ttl_ms = self._listed.ttls_ms.get(entry.id)
+            if ttl_ms is None and not entry.attempts:
+                entry.attempts = 1  # The next report lists a check that was just registered.
+                return False
+            if time.monotonic() - entry.arrived_s >= (ttl_ms or 0) / 1000:
+                self._journal.drop(entry)
+                return True
+        if self.tunnels is None:
+            return False
+        try:
+            response = await self.send(entry.request)
+        except Unavailable:
+            return False
+        if response.status_code == 200 or (response.status_code == 404 and entry.is_removal):
+            self._journal.confirm(entry)
+            return True
+        if is_outage(response) or response.status_code == 429:
+            return False
+        entry.attempts += 1
+        if response.status_code >= 500 and entry.attempts < ATTEMPTS_MAX:
+            return False
+        why = response.body.decode(errors="replace")
+        log.error("The registry rejected the saved %s %r. %s", entry.kind, entry.id, why)
+        self._journal.drop(entry)
+        return True

@@ -1,0 +1,199 @@
+"""Send HTTP requests to a node through its native port.
+
+The native port is the only one that a connection string names, and its fingerprint verifies the
+node without a certificate authority. No HTTP library can open such a connection, so this module
+has a minimal HTTP/1.1 client. Each request in progress has its own connection.
+"""
+
+import asyncio
+from typing import Final, cast
+
+import httptools
+import msgspec
+
+from waypost._client.connection import TLS_PATIENCE, error_of
+from waypost._client.host_names import server_names
+from waypost._client.node_tls import connect_to_node
+from waypost._client.options import CONNECT_TIMEOUT_S
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address
+from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
+from waypost._server.api.http_server.app import BufferedResponse, Headers
+from waypost.errors import TimedOut, Unavailable, WaypostError
+
+IDLE_MAX: Final = 8
+"""The maximum number of unused connections that stay open. Each costs memory on both sides."""
+IDLE_S: Final = 300.0
+"""How long an unused connection may be reused. The node closes it after about twice this time."""
+FINISH_S: Final = 2.0
+"""How long a write may continue after a switch to another node. A commit takes milliseconds."""
+NO_TOKEN: Final = "anonymous"
+"""A token that stands for no token, and not for the default token. The value is Consul's."""
+_HOP_HEADERS: Final = (b"connection", b"content-length", b"date", b"transfer-encoding")
+
+
+class NotSent(Unavailable):
+    """The request did not reach the node, so it is safe to repeat."""
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A request to the Consul API."""
+
+    method: str
+    target: bytes
+    """The percent-encoded path and query."""
+    token: str = ""
+    """The client's token, or "" for the agent's default token."""
+    body: bytes = b""
+    headers: Headers = []
+
+
+class Tunnels:
+    """A pool of HTTP connections to one node."""
+
+    def __init__(self, address: Address, fingerprint: str, hello: wire.AgentTunnel) -> None:
+        self._address = address
+        self._fingerprint = fingerprint
+        self._hello = hello
+        self._idle: list[_Tunnel] = []
+        self._busy: dict[_Tunnel, bool] = {}
+        """The connections in use. The value is True if one is waiting for the result of a write."""
+        self._is_closed = False
+
+    async def send(self, request: Request, token: str) -> BufferedResponse:
+        """Send a request with a token, and return the response.
+
+        Raises:
+            NotSent: No connection could be opened.
+            TimedOut: The connection closed before the response, so the outcome is unknown.
+        """
+        tunnel = self._take_idle() or _Tunnel()
+        self._busy[tunnel] = False
+        try:
+            if not tunnel.is_open:
+                await self._open(tunnel)
+            self._busy[tunnel] = request.method != "GET"
+            response = await tunnel.exchange(_encode(request, token))
+        except BaseException:
+            tunnel.abort()
+            raise
+        finally:
+            del self._busy[tunnel]
+        if tunnel.is_open and not self._is_closed and len(self._idle) < IDLE_MAX:
+            self._idle.append(tunnel)
+        else:
+            tunnel.abort()
+        return response
+
+    def close(self) -> None:
+        """Close all connections, so that their reads are repeated on another node."""
+        self._is_closed = True
+        for tunnel, is_writing in (dict.fromkeys(self._idle, False) | self._busy).items():
+            asyncio.get_running_loop().call_later(FINISH_S * is_writing, tunnel.abort)
+        self._idle.clear()
+
+    def _take_idle(self) -> "_Tunnel | None":
+        while self._idle:
+            tunnel = self._idle.pop()
+            if tunnel.is_open and asyncio.get_running_loop().time() - tunnel.used_s < IDLE_S:
+                return tunnel
+            tunnel.abort()
+        return None
+
+    async def _open(self, tunnel: "_Tunnel") -> None:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_PATIENCE):
+                addresses = await server_names().resolve(self._address.host)
+                await connect_to_node(tunnel, addresses, self._address.port, self._fingerprint)
+                await tunnel.exchange(encode_frame(wire.AGENT_TUNNEL, 1, wire.encode(self._hello)))
+        except (OSError, WaypostError) as error:
+            why = str(error) or "no response"
+            raise NotSent(f"Cannot connect to the node at {self._address} ({why}).") from None
+        if self._is_closed:
+            raise NotSent(f"The agent has left the node at {self._address}.")
+
+
+class _Tunnel(asyncio.Protocol):
+    """One connection, which exchanges one native frame and then HTTP messages."""
+
+    def __init__(self) -> None:
+        self.used_s = 0.0
+        self._transport: asyncio.Transport | None = None
+        self._frames: FrameReader | None = FrameReader(HANDSHAKE_BYTES_MAX)
+        self._parser = httptools.HttpResponseParser(self)
+        self._response: asyncio.Future[BufferedResponse] | None = None
+        self._headers: Headers = []
+        self._body: list[bytes] = []
+
+    @property
+    def is_open(self) -> bool:
+        return self._transport is not None and not self._transport.is_closing()
+
+    async def exchange(self, message: bytes) -> BufferedResponse:
+        """Send a message and return the response, which is empty for the native frame."""
+        if self._transport is None:
+            raise NotSent("The node closed the connection.")
+        loop = asyncio.get_running_loop()
+        self._response = loop.create_future()
+        self._transport.write(message)
+        try:
+            return await self._response
+        finally:
+            self._response, self.used_s = None, loop.time()
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._transport, self._parser = None, httptools.HttpResponseParser(None)
+        self._finish(
+            TimedOut(
+                "The agent lost its connection to the node, so the outcome of the request is "
+                "unknown. Read the current state before you retry."
+            )
+        )
+
+    def data_received(self, data: bytes) -> None:
+        if self._frames is None:
+            self._parser.feed_data(data)
+            return
+        for kind, _, body in self._frames.feed(data):
+            self._frames = None
+            is_refused = kind == wire.FAULT
+            self._finish(error_of(wire.decode_fault(body)) if is_refused else BufferedResponse.of())
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if name.lower() not in _HOP_HEADERS:
+            self._headers.append((name.lower(), value))
+
+    def on_body(self, body: bytes) -> None:
+        self._body.append(body)
+
+    def on_message_complete(self) -> None:
+        status = self._parser.get_status_code()
+        self._finish(BufferedResponse(status, self._headers, b"".join(self._body)))
+        self._headers, self._body = [], []
+        if not self._parser.should_keep_alive():
+            self.abort()
+
+    def _finish(self, result: BufferedResponse | WaypostError) -> None:
+        if self._response is None or self._response.done():
+            return
+        if isinstance(result, WaypostError):
+            self._response.set_exception(result)
+        else:
+            self._response.set_result(result)
+
+
+def _encode(request: Request, token: str) -> bytes:
+    headers = [(b"host", b"localhost"), *request.headers]
+    if token not in ("", NO_TOKEN):
+        headers.append((b"x-consul-token", token.encode()))
+    if request.body or request.method != "GET":
+        headers.append((b"content-length", b"%d" % len(request.body)))
+    start = b"%b %b HTTP/1.1" % (request.method.encode(), request.target)
+    return b"\r\n".join([start, *map(b": ".join, headers), b"", request.body])
