@@ -19,7 +19,7 @@ REMOTE = {"x-forwarded-for": "10.0.0.7"}
 @pytest.mark.parametrize("address", ["", "10.0.0.7", "172.17.0.2", "web.invalid"])
 async def test_service_of_another_machine_keeps_its_address(address: str) -> None:
     async with mounted(**PROXIED) as server:
-        body = {"Name": "web", "Address": address}
+        body = {"Name": "web", "Address": address, "Check": {"TTL": "1m"}}
         await server.request(REGISTER, method="PUT", json=body, headers=REMOTE)
 
         (entry,) = (await server.request("/v1/health/service/web")).json()

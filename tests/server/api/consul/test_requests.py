@@ -67,7 +67,7 @@ async def api() -> AsyncIterator[AsgiClient]:
 
 async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() -> None:
     async with api() as client:
-        body = json.dumps({"Name": "web", "Port": 80}).encode()
+        body = json.dumps({"Name": "web", "Port": 80, "Check": {"TTL": "1m"}}).encode()
         path = "/v1/agent/service/register"
         for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
             assert await client.request("PUT", path, body=body, host=host) == (200, b"")
