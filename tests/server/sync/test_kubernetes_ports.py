@@ -49,19 +49,26 @@ def port_of(text: str) -> EndpointPort:
         (":80", "grpc", 80),
         ("http:80", "grpc", "None of the ports"),
         ("amqp:56 mqtt:18", "", "ambiguous"),
+        ("amqp:56 http-stats:15", "", 56),
         ("https:44 grpc:50", "", "ambiguous"),
         ("", "", "has no port"),
     ],
 )
 def test_main_port_does_not_depend_on_order(ports: str, option: str, expected: int | str) -> None:
     for order in permutations(map(port_of, ports.split())):
-        backend = backend_with(option)
-        found = [each.instance.port for each in backend._read("web", [slice_of(list(order))])]
+        (entry,) = backend_with(option)._read("web", [slice_of(list(order))])
         if isinstance(expected, int):
-            assert (found, backend.unreadable) == ([expected], {})
+            assert (entry.instance.port, entry.problem) == (expected, "")
         else:
-            assert not found
-            assert expected in backend.unreadable["the Service web"]
+            assert expected in entry.problem
+
+
+def test_pod_is_skipped_only_if_none_of_its_slices_has_the_main_port() -> None:
+    slices = [slice_of([port_of(text)]) for text in ("metrics:90", "http:80")]
+
+    (entry,) = backend_with()._read("web", slices)
+
+    assert (entry.instance.port, entry.problem) == (80, "")
 
 
 def test_dual_stack_endpoint_has_its_ipv4_address() -> None:
@@ -76,6 +83,16 @@ def test_main_port_does_not_replace_a_named_port() -> None:
     stored = backend_with("grpc").stored(copy_of(BackendEntry("1", instance), "source", ""))
 
     assert (stored.instance.port, stored.instance.ports) == (80, {"grpc": 50})
+
+
+def test_port_names_are_converted_to_dns_labels() -> None:
+    def stored(**ports: int) -> dict[str, int]:
+        entry = BackendEntry("1", Instance("web", "1", "192.0.2.1", 80, ports=ports))
+        return backend_with().stored(copy_of(entry, "source", "")).instance.ports
+
+    assert stored(Admin_UI=90, grpc=50) == {"admin-ui": 90, "grpc": 50}
+    with pytest.raises(Invalid, match="'GRPC' cannot be converted"):
+        stored(GRPC=90, grpc=50)
 
 
 def test_instance_without_a_port_is_not_written() -> None:

@@ -114,12 +114,56 @@ async def test_copies_that_the_sync_no_longer_updates_are_named(
     if is_reversed:
         backends.reverse()
     sync = Sync(*backends, both_ways=False, hold_s=0, services=[] if is_reversed else ["web"])
+
+    await run_until_ready(sync)
+
+    assert "copies from a that this sync does not update: users." in caplog.text
+
+
+async def run_until_ready(sync: Sync) -> None:
     is_ready = asyncio.Event()
     sync.on_ready = lambda _source, _target: is_ready.set()
     running = asyncio.create_task(sync.run())
     await is_ready.wait()
     running.cancel()
-    assert "copies from a that this sync does not update: users." in caplog.text
+
+
+def unusable(service: str) -> BackendEntry:
+    return BackendEntry("i", Instance(service, "i", "h", 80), problem=f"Fix {service}.")
+
+
+async def test_every_skipped_service_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    names = [f"s{number:02}" for number in range(15)]
+    source = Forgetful("consul://a", *map(unusable, [*names, "other"]))
+    sync = Sync(source, Forgetful("consul://b"), both_ways=False, hold_s=0, services=["s*"])
+
+    await run_until_ready(sync)
+
+    assert [name for name in names if caplog.text.count(f"Fix {name}.") != 1] == []
+    assert "s09, s10 and 4 more." in caplog.text
+    assert "other" not in caplog.text
+    assert "now in sync" not in caplog.text
+
+
+async def test_copies_are_held_if_most_instances_become_unusable() -> None:
+    entries = [unusable("a"), unusable("b")]
+    source = Forgetful("consul://a?name=a", *entries)
+    target = Forgetful("consul://b", *(copy_of(each, "a", "") for each in entries))
+
+    steps = await Sync(source, target, both_ways=False, hold_s=300).differences()
+
+    assert sorted(step.action for _, step in steps) == ["hold", "hold", "skip", "skip"]
+
+
+@pytest.mark.parametrize(("host", "actions"), [("h", []), ("elsewhere", ["skip"])])
+async def test_original_with_the_key_of_a_copy_is_reported(host: str, actions: list[str]) -> None:
+    source = Forgetful("consul://a?name=a", BackendEntry("i", Instance("s", "i", "h", 80)))
+    target = Forgetful("consul://b", BackendEntry("i@a", Instance("s", "i@a", host, 80)))
+
+    steps = await Sync(source, target, both_ways=False, hold_s=0).differences()
+
+    assert [step.action for _, step in steps] == actions
 
 
 @pytest.mark.parametrize(
@@ -132,7 +176,7 @@ async def test_copies_that_the_sync_no_longer_updates_are_named(
         ("consul://b", {f"k{n}": "x" for n in range(64)}, "accepts 64"),
     ],
 )
-async def test_a_preview_foresees_the_limits_of_the_target(url: str, meta: dict, why: str) -> None:
+async def test_preview_applies_the_limits_of_the_target(url: str, meta: dict, why: str) -> None:
     name = read_name(None, None, "shop")
     entry = BackendEntry("i", instance_of(name, Host("h", 80, metadata=meta), name.plain))
     source, target = Forgetful("waypost://a:8300", entry), Forgetful(url)

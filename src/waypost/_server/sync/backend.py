@@ -28,6 +28,7 @@ NOT_A_COPY: Final = (
     "The registry has an entry with the same key that the sync did not write. Remove that entry "
     "if it is obsolete."
 )
+"""The reason that a backend gives when it refuses to overwrite or delete an original."""
 _UNREADABLE_MAX: Final = 1_000
 """The maximum number of malformed entries to track.
 

@@ -52,6 +52,8 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     health: Health = "passing"
     spelling: str = ""
     """The service name exactly as the registry stores it, if several spellings are possible."""
+    problem: str = ""
+    """The reason why the instance cannot be copied to any registry, or "" if it can be copied."""
 
     @property
     def path(self) -> list[str]:

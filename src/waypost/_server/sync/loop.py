@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
+from itertools import islice
 from typing import Final, TypeVar, cast
 
 from waypost._client.backoff import Backoff
@@ -48,6 +49,8 @@ WARNING_CHARS_MAX: Final = 600
 
 Warnings are truncated because they may quote arbitrarily long data from a registry.
 """
+NAMES_MAX: Final = 10
+"""The maximum number of further names in a warning. More would not fit in ``WARNING_CHARS_MAX``."""
 STEPS_PER_WRITE: Final = 2_000
 """The maximum number of changes per ``Backend.write`` call. Progress is reported between calls."""
 _T = TypeVar("_T")
@@ -76,6 +79,8 @@ class Sync:
         """
         source.is_selected = target.is_selected = self._is_chosen
         self._warnings: dict[tuple[str, Backend], str] = {}
+        self._skipped: dict[Backend, dict[ServiceName, str]] = {}
+        """The reason that was last logged for each service with skipped instances, by target."""
         self._writes: dict[Backend, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
         """A callback that receives all current warnings whenever the warnings change."""
@@ -101,7 +106,11 @@ class Sync:
                 reconciler = Reconciler(source, target, self._hold_s)
                 steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
                 steps |= reconciler.steps((), DOUBT_S)
-                found += [(target, _foreseen(s, target)) for each in steps.values() for s in each]
+                found += [
+                    (target, _unless_refusal_expected(step, target))
+                    for each in steps.values()
+                    for step in each
+                ]
                 found += [(target, step) for step in await missing_mappings(source, target)]
                 self._warn_of_unreadable(source)
                 _warn_of_other_names(source, target)
@@ -262,7 +271,11 @@ class Sync:
                     self._warn_of_unused_patterns()
                 _warn_of_other_names(source, target)
                 self._warn_of_abandoned_copies(source, target)
-                log.info("Registry %s is now in sync with %s.", target.name, source.name)
+                if undone:
+                    text = "Registry %s still differs from %s in %d services."
+                    log.info(text, target.name, source.name, len(undone))
+                else:
+                    log.info("Registry %s is now in sync with %s.", target.name, source.name)
                 self.on_ready(source, target)
 
     async def _write(
@@ -276,21 +289,32 @@ class Sync:
 
     def _warn_of_undone(self, target: Backend, steps: list[SyncStep]) -> None:
         held = [step for step in steps if step.action == "hold"]
-        skipped = [step for step in steps if step.action == "skip"]
-        of_held = of_skipped = ""
+        text = ""
         if held:
-            of_held = (
+            text = (
                 f"The removal of {len(held)} copies from {target.name} is held back for "
                 f"{self._hold_s:g} s because {held[0].why}."
             )
-        if skipped:
-            first = skipped[0].entry.instance
-            of_skipped = (
-                f"Cannot write {len(skipped)} instances to {target.name}, such as {first.id} of "
-                f"{first.service}: {skipped[0].why}"
+        self._warn("hold", target, text)
+        self._warn_of_skipped(target, [step for step in steps if step.action == "skip"])
+
+    def _warn_of_skipped(self, target: Backend, steps: list[SyncStep]) -> None:
+        """Set one warning for all skipped instances, and log the reason for each service once."""
+        reasons: dict[ServiceName, str] = {}
+        for step in steps:
+            reasons.setdefault(step.entry.instance.service, step.why)
+        before, self._skipped[target] = self._skipped.get(target, {}), reasons
+        text = ""
+        if steps:
+            first = steps[0].entry.instance
+            text = (
+                f"Cannot write {len(steps)} instances to {target.name}, such as {first.id} of "
+                f"{_with_others(reasons)}"
             )
-        self._warn("hold", target, of_held)
-        self._warn("skip", target, of_skipped)
+        self._warn("skip", target, text)
+        for name, why in islice(reasons.items(), 1, None):
+            if before.get(name) != why:
+                log.warning("Cannot write %s to %s: %s", name, target.name, why[:WARNING_CHARS_MAX])
 
     @property
     def is_failing(self) -> bool:
@@ -298,9 +322,11 @@ class Sync:
         return any(topic in ("away", "write") for topic, _ in self._warnings)
 
     def _warn_of_unreadable(self, backend: Backend) -> None:
-        what, why = next(iter(backend.unreadable.items()), ("", ""))
-        text = f"Skipping unreadable entries in {backend.name}, such as {what}: {why}"
-        self._warn("unreadable", backend, why and text)
+        text = ""
+        if backend.unreadable:
+            examples = _with_others(backend.unreadable)
+            text = f"Skipping unreadable entries in {backend.name}, such as {examples}"
+        self._warn("unreadable", backend, text)
 
     def _warn(self, topic: str, backend: Backend, text: str) -> None:
         """Set the warning for a topic, and log the warning if it has changed.
@@ -399,7 +425,18 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
         raise
 
 
-def _foreseen(step: SyncStep, target: Backend) -> SyncStep:
+def _with_others(reasons: dict[str, str]) -> str:
+    """Format the first name with its reason, followed by the other names."""
+    first, *others = reasons
+    text = f"{first}: {reasons[first].rstrip('. ')}."
+    if not others:
+        return text
+    more = f" and {len(others) - NAMES_MAX} more" if len(others) > NAMES_MAX else ""
+    return f"{text} Also skipped: {', '.join(others[:NAMES_MAX])}{more}."
+
+
+def _unless_refusal_expected(step: SyncStep, target: Backend) -> SyncStep:
+    """Return a ``skip`` step if the target will probably reject the write, or else ``step``."""
     refusal = target.expected_refusal(step.copy) if step.copy else ""
     return SyncStep("skip", step.entry, refusal) if refusal else step
 

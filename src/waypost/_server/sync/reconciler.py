@@ -116,6 +116,9 @@ class _ServiceState(msgspec.Struct):
     """The reconciler's state for one service. All dictionaries are indexed by entry key."""
 
     prepared: dict[str, _Prepared] = {}
+    unusable: list[BackendEntry] = []
+    """The source entries that have a ``problem``. Their copies are removed like missing instances.
+    """
     written: dict[str, _Written] = {}
     lost: dict[str, int] = {}
     """The number of consecutive writes that the target registry accepted but never showed."""
@@ -245,11 +248,13 @@ class Reconciler:
             is_ours = entry.source == self._source.name
             (service.copies if is_ours else service.others)[key] = entry
         spelling = self._spelling(name, service)
-        before, service.prepared = service.prepared, {}
+        before, service.prepared, service.unusable = service.prepared, {}, []
         for key, entry in self._source.services.get(name, {}).items():
             known = before.get(key)
             is_same = known is not None and (known.original is entry or known.original == entry)
-            if known is not None and is_same and known.copy.spelling == spelling:
+            if entry.problem:
+                service.unusable.append(entry)
+            elif known is not None and is_same and known.copy.spelling == spelling:
                 service.prepared[key] = known
             elif self._target.name not in entry.path:
                 service.prepared[key] = self._prepare(entry, spelling)
@@ -326,9 +331,7 @@ class Reconciler:
 
     def _compare(self, service: _ServiceState, wait_s: float, now_s: float) -> Iterator[SyncStep]:
         source, wanted = self._source.name, _wanted(service)
-        for each in service.prepared.values():
-            if each.refusal:
-                yield SyncStep("skip", each.copy, each.refusal)
+        yield from _skipped(service)
         for key, (stored, copy) in wanted.items():
             present = service.copies.get(key)
             if present is None:
@@ -355,6 +358,21 @@ class Reconciler:
                     yield SyncStep(
                         "hold", entry, f"most instances in {source} disappeared suddenly"
                     )
+
+
+def _skipped(service: _ServiceState) -> Iterator[SyncStep]:
+    """Yield a ``skip`` step for each source instance that the sync does not attempt to write."""
+    for entry in service.unusable:
+        yield SyncStep("skip", entry, entry.problem)
+    for each in service.prepared.values():
+        if each.refusal:
+            yield SyncStep("skip", each.copy, each.refusal)
+        elif each.stored and (other := service.others.get(each.stored.key)):
+            # An entry with the same address makes the copy unnecessary, so nothing is missing.
+            address = address_of(other.instance)
+            if address != address_of(each.stored.instance):
+                why = f"The copy would replace the instance at {address}. Change one of the ids."
+                yield SyncStep("skip", each.copy, why)
 
 
 def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:

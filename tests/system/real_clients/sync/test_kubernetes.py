@@ -68,8 +68,10 @@ def test_ambiguous_service_is_skipped_until_fixed(cluster: Kubernetes, tmp_path:
     add_pod(cluster, "queue", 2)
     with Waypost(tmp_path / "node") as node, sync_of(cluster, node, "--service", "queue") as sync:
         add_service(cluster, "queue", "queue", named(left=1000, right=2000))
-        eventually(lambda: "Service queue: The main port is ambiguous" in sync.log(), sync.log)
+        eventually(lambda: "queue: The main port is ambiguous" in sync.log(), sync.log)
         assert node.resolve("queue") == []
+        diff = run_sync(cluster, node, "diff", "--service", "queue")
+        assert (diff.returncode, "ambiguous" in diff.stdout) == (5, True)
 
         ports = [*named(left=1000), {"name": "right", "port": 2000, "appProtocol": "grpc"}]
         change = {"spec": {"ports": ports}}
@@ -95,7 +97,7 @@ def test_pod_without_the_main_port_is_skipped(cluster: Kubernetes, tmp_path: Pat
     ports = [{"name": "http", "port": 80, "targetPort": "web"}, *named(metrics=9090)]
     add_service(cluster, "mixed", "mixed", ports)
     with Waypost(tmp_path / "node") as node, sync_of(cluster, node) as sync:
-        eventually(lambda: "The endpoints have no port 'http'" in sync.log(), sync.log)
+        eventually(lambda: "The pod has no port 'http'" in sync.log(), sync.log)
         eventually(lambda: addresses(node, "mixed") == ["192.0.2.5 8080"], sync.log)
     cluster.request("DELETE", f"{CORE}/pods/mixed-6", params={"gracePeriodSeconds": 0})
 

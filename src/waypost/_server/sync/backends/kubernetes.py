@@ -53,9 +53,11 @@ _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
 _API_SERVER: Final = "kubernetes"
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_LABEL_CHARS_MAX: Final = 63
+"""The maximum length of a DNS label (RFC 1123)."""
 _AUXILIARY: Final = re.compile(
     r"\b(metrics?|prom(etheus)?|exporter|monitoring|telemetry|health(z|check)?|admin|management"
-    r"|debug|pprof)\b"
+    r"|mgmt|actuator|jmx|stats|status|probes?|readiness|liveness|debug|pprof)\b"
 )
 """The words that Helm charts commonly use in the name of a port that is not meant for consumers."""
 _WEB: Final = re.compile(r"(kubernetes\.io/)?(https?|http2|h2c|grpc|wss?)(-.*)?")
@@ -145,30 +147,8 @@ class KubernetesBackend(SingleWrites):
                 elif each.endpoints:
                     originals.append(each)
         with self.reading(f"the Service {service}"):
-            entries += self._originals_in(originals) if originals else ()
+            entries += _originals_in(originals, self._port_name) if originals else ()
         return sorted(entries, key=lambda entry: entry.is_pickable)
-
-    def _originals_in(self, slices: list[EndpointSlice]) -> list[BackendEntry]:
-        offered = [port for each in slices for port in each.ports or () if port.port]
-        names = _main_port_names(offered, self._port_name)
-        entries: list[BackendEntry] = []
-        ipv4_pods: set[str] = set()
-        for each in sorted(slices, key=lambda each: each.addressType != "IPv4"):
-            with self.reading(_name_of(each)):
-                ports = _ports_of(each)
-                port = next((ports[name] for name in names if name in ports), None)
-                if port is None:
-                    raise Invalid(
-                        f"The endpoints have no port {names[0]!r}. Check the Service's targetPort."
-                    )
-                for endpoint in each.endpoints or ():
-                    pod = _pod_of(endpoint)
-                    if each.addressType == "IPv4":
-                        ipv4_pods.add(pod)
-                    elif pod and pod in ipv4_pods:
-                        continue
-                    entries.append(_entry_of(each, endpoint, port))
-        return entries
 
     def _copies_in(self, found: EndpointSlice) -> list[BackendEntry]:
         ports = _ports_of(found)
@@ -190,7 +170,7 @@ class KubernetesBackend(SingleWrites):
             raise Invalid("Kubernetes does not accept loopback or link-local addresses.")
         if instance.port == NO_PORT:
             raise Invalid("An EndpointSlice requires a port. Register the instance with a port.")
-        ports = {name: port for name, port in instance.ports.items() if _LABEL.fullmatch(name)}
+        ports = _labeled(instance.ports)
         # Leave the main port unnamed if the instance uses the configured name for another port.
         is_taken = ports.get(self._port_name, instance.port) != instance.port
         main_name = "" if is_taken else self._port_name
@@ -240,6 +220,35 @@ def _refusals(accept: int = 0) -> Generator[None]:
             raise Rejected(str(error)) from None
 
 
+def _originals_in(slices: list[EndpointSlice], wanted: str) -> list[BackendEntry]:
+    """Return an entry for each pod of a Service. A pod without a main port has a ``problem``."""
+    offered = [port for each in slices for port in each.ports or () if port.port]
+    try:
+        names = _main_port_names(offered, wanted)
+        problem = f"The pod has no port {names[0]!r}. Check the Service's targetPort."
+    except Invalid as error:
+        names, problem = [], error.message
+
+    def main_port(found: EndpointSlice) -> int | None:
+        ports = _ports_of(found)
+        return next((ports[name] for name in names if name in ports), None)
+
+    entries: list[BackendEntry] = []
+    families: dict[str, str] = {}
+    # A pod can be in several slices. Prefer those with the main port, and among them IPv4.
+    for each in sorted(slices, key=lambda s: (main_port(s) is None, s.addressType != "IPv4")):
+        port = main_port(each)
+        for endpoint in each.endpoints or ():
+            pod = _pod_of(endpoint)
+            if port is None:
+                if pod not in families:
+                    entries.append(replace(_entry_of(each, endpoint, NO_PORT), problem=problem))
+            elif families.get(pod, each.addressType) == each.addressType:
+                entries.append(_entry_of(each, endpoint, port))
+            families.setdefault(pod, each.addressType)
+    return entries
+
+
 def _main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
     """Return the name of the port that consumers call, or its names if it has several.
 
@@ -274,6 +283,19 @@ def _main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
     return chosen
 
 
+def _labeled(ports: dict[str, int]) -> dict[str, int]:
+    """Return the ports with names that Kubernetes accepts. A name that is already valid is kept."""
+    labeled = {name: port for name, port in ports.items() if _LABEL.fullmatch(name)}
+    for name in sorted(ports.keys() - labeled.keys()):
+        label = re.sub(r"[^a-z0-9]+", "-", name.lower())[:_LABEL_CHARS_MAX].strip("-")
+        if not label or labeled.setdefault(label, ports[name]) != ports[name]:
+            raise Invalid(
+                f"The port name {name!r} cannot be converted to a unique DNS label, which "
+                "Kubernetes requires. Rename the port."
+            )
+    return labeled
+
+
 def _entry_of(found: EndpointSlice, endpoint: Endpoint, port: int) -> BackendEntry:
     host = endpoint.addresses[0]
     instance = read_instance(_service_of(found), f"{host}:{port}", host, port, _meta_of(found))
@@ -283,9 +305,9 @@ def _entry_of(found: EndpointSlice, endpoint: Endpoint, port: int) -> BackendEnt
 
 
 def _pod_of(endpoint: Endpoint) -> str:
-    """Return a key that is equal for all addresses of a pod, or "" if the pod is unknown."""
+    """Return a key that is equal for all addresses of a pod, or the address if it is unknown."""
     target = endpoint.targetRef
-    return (target and (target.uid or target.name)) or endpoint.hostname or ""
+    return (target and (target.uid or target.name)) or endpoint.hostname or endpoint.addresses[0]
 
 
 def _ports_of(found: EndpointSlice) -> dict[str, int]:

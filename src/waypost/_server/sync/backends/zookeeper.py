@@ -63,6 +63,7 @@ _URI_PARTS: Final = [
 _SERVICE_KEY: Final = "waypost-service"
 """The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface."""
 _MAPPING: Final = "/dubbo/mapping"
+"""The znode whose children map each Dubbo interface to its applications."""
 _URL: Final = re.compile(r"([\w+-]+)://(?:[^/?]*@)?([^/?]+)/?([^?]*)\??(.*)", re.DOTALL)
 
 
