@@ -176,6 +176,10 @@ def run_as_child() -> None:
 
 def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
     from waypost._server.sync.entries import address_of
+    from waypost.model import NO_PORT, Instance
+
+    def address(instance: Instance) -> str:
+        return instance.host if instance.port == NO_PORT else address_of(instance)
 
     rows = [
         {
@@ -183,7 +187,7 @@ def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
             "action": step.action,
             "service": step.entry.instance.shown_service,
             "id": step.entry.instance.id,
-            "address": address_of(step.entry.instance),
+            "address": address(step.entry.instance),
             "why": step.why,
         }
         for backend, step in steps

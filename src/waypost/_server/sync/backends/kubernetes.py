@@ -242,7 +242,7 @@ def _originals_in(slices: list[EndpointSlice], wanted: str) -> list[BackendEntry
             pod = _pod_of(endpoint)
             if port is None:
                 if pod not in families:
-                    entries.append(replace(_entry_of(each, endpoint, NO_PORT), problem=problem))
+                    entries.append(replace(_entry_of(each, endpoint, None), problem=problem))
             elif families.get(pod, each.addressType) == each.addressType:
                 entries.append(_entry_of(each, endpoint, port))
             families.setdefault(pod, each.addressType)
@@ -296,9 +296,10 @@ def _labeled(ports: dict[str, int]) -> dict[str, int]:
     return labeled
 
 
-def _entry_of(found: EndpointSlice, endpoint: Endpoint, port: int) -> BackendEntry:
+def _entry_of(found: EndpointSlice, endpoint: Endpoint, port: int | None) -> BackendEntry:
     host = endpoint.addresses[0]
-    instance = read_instance(_service_of(found), f"{host}:{port}", host, port, _meta_of(found))
+    name = f"{host}:{port}" if port else host
+    instance = read_instance(_service_of(found), name, host, port or NO_PORT, _meta_of(found))
     ports = {name: number for name, number in _ports_of(found).items() if name}
     instance = replace(instance, zone=endpoint.zone or "", ports=ports)
     return BackendEntry(instance.id, instance, _health_of(endpoint.conditions))
