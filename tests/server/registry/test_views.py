@@ -90,6 +90,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
     "catalog.declared": lambda v: v.catalog.declared(RECORD),
     "catalog.ttl_ms_of": lambda v: v.catalog.ttl_ms_of(RECORD),
+    "catalog.owner_may_register": lambda v: v.catalog.owner_may_register(RECORD, SECRET),
     "checks.own": lambda v: v.catalog.checks.own((SECRET, "i")),
     "keys.find": lambda v: v.catalog.keys.find(SECRET),
 }

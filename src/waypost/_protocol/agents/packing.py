@@ -1,7 +1,7 @@
 """Compress the largest fields of a description that does not fit in an instance's metadata.
 
 The result is still a valid description, with the compressed fields in one additional field. An
-older node therefore lists the entry without those fields, and checks the permission for its name.
+older node can therefore list the entry without those fields.
 """
 
 import base64
@@ -13,7 +13,9 @@ from typing import Any, Final
 import msgspec
 
 _FIELD: Final = "x-waypost-zlib"
+"""The field that contains the compressed fields."""
 _REQUIRED: Final = ("name", "description", "version")
+"""The fields that are never compressed, because a description is invalid without them."""
 _RATIO_MAX: Final = 8
 """The maximum ratio of the original size to the stored size. Data that compresses better is padded.
 

@@ -222,12 +222,18 @@ def _aliases(instance: Instance) -> list[str]:
         # Ignore an invalid description. It is never served to clients, so its name cannot act as an
         # alias.
         with suppress(Invalid):
-            name = read_description("mcp", text).name.lower()
-            # No extra grant is needed if the MCP name is just the service name with a domain
-            # prefix, such as com.example.team-a/clock for the service team-a/clock.
-            if not ("/" in instance.service and name.split(".", 2)[2:] == [instance.service]):
-                names.append(validate_service(name.partition("/")[2]))
+            names.append(mcp_alias(instance.service, read_description("mcp", text).name))
     return list(filter(None, names))
+
+
+def mcp_alias(service: ServiceName, server_name: str) -> ServiceName:
+    """Return the service that an identity must be allowed to register to use an MCP server name."""
+    name = server_name.lower()
+    # The name may be the service name with a domain prefix, such as com.example.team-a/clock for
+    # the service team-a/clock.
+    if "/" in service and name.split(".", 2)[2:] == [service]:
+        return service
+    return validate_service(name.partition("/")[2])
 
 
 def _may_use_session(identity: Identity, session: str) -> bool:

@@ -6,7 +6,7 @@ import msgspec
 
 from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import AuthMode
+from waypost._protocol.identities import AuthMode, covers
 from waypost._protocol.versions import NEWEST, V3
 from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
@@ -201,6 +201,14 @@ class Catalog:
         """Return the TTL of the session that keeps an instance alive, or 0 if there is none."""
         session = self.sessions.find(record.session) if record.session else None
         return 0 if session is None else session.ttl_ms
+
+    def owner_may_register(self, record: Record, name: ServiceName) -> bool:
+        """Return True unless an instance belongs to an identity that may not register ``name``."""
+        share = self.owners.owned.get(key_of(record))
+        owner = None if share is None else self.identities.by_name.get(share.owner)
+        if owner is None or self.mode == "open":
+            return True
+        return owner.grants.admin or covers(owner.grants.register, name)
 
     def service_revision(self, name: ServiceName) -> Revision | None:
         """Return the revision of a service's latest change, or None if it has no instances."""

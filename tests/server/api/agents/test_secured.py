@@ -1,9 +1,11 @@
 """Tests for the agents API of a secured registry."""
 
+import pytest
 from tests.server.api.agents.scripted import CLOCK, Scene
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
+from waypost._server.catalog import permissions
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky", "team/*"))}
@@ -61,6 +63,23 @@ async def test_server_name_requires_permission_to_register_its_service(
         await scenario.request(
             path.replace("sky", "clock.team"), status, method="PUT", json=body, headers=SKY
         )
+
+
+async def test_server_name_that_an_older_node_did_not_check_is_not_listed(
+    scenario: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await secure(scenario)
+    scenario.client.headers.update(SKY)
+    with monkeypatch.context() as older_node:
+        # An older node cannot parse this version, so it ignores the description.
+        older_node.setattr(permissions, "text_of", lambda _instance, _protocol: "")
+        await scenario.add("sky", name="com.example/bank", version="${VERSION}")
+
+    assert await scenario.listed(search="bank") == []
+
+    grants = Grants(register=("sky", "bank"))
+    await scenario.registry.identities.handle(AccessRequest("allow", "sky", grants, replaces=True))
+    assert await scenario.listed(search="bank") == ["bank ${VERSION}"]
 
 
 async def test_second_service_cannot_take_over_a_listed_name(

@@ -15,6 +15,7 @@ from typing import Final
 from waypost._protocol.agents.descriptions import FIRST_KEYS, AgentProtocol, read_description
 from waypost._protocol.health_checks import protocol_of
 from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
+from waypost._server.catalog.permissions import mcp_alias
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import cooperatively
@@ -68,9 +69,8 @@ class AgentDirectory:
         """
         for service in {key.service for key in self._by_name.get((protocol, name), ())}:
             self._compare(service)
-        known = [
-            one for one in self._by_name.get((protocol, name), {}).values() if one.published_ms
-        ]
+        listings = self._by_name.get((protocol, name), {}).values()
+        known = [each for each in listings if each.published_ms and self._is_permitted(each)]
         running = {each.key.service for each in known if each.replicas}
         if len(running) > 1 and self._reads.catalog.mode != "open":
             # Only list the service that published the name first. Otherwise, another service could
@@ -81,6 +81,21 @@ class AgentDirectory:
             known = [each for each in known if each.key.service == owner]
         shown = [each for each in known if shows(each.key.service)]
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
+
+    def _is_permitted(self, listing: Listing) -> bool:
+        """Return True if the owners of an MCP server's replicas may use the server's name.
+
+        The node that accepts a registration checks the name only if it can parse the description,
+        and an older node parses fewer descriptions. Its registrations outlive the upgrade, so the
+        cluster version does not prove that the name was checked.
+        """
+        key, catalog = listing.key, self._reads.catalog
+        # Without a description, the server is named after its service.
+        records = [each.record for each in listing.replicas if "mcp-0" in each.record.instance.meta]
+        if key.protocol != "mcp" or not records:
+            return True
+        alias = mcp_alias(key.service, key.name)
+        return alias == key.service or all(catalog.owner_may_register(r, alias) for r in records)
 
     async def catch_up(self) -> None:
         """Update the directory with the catalog changes made since the previous request."""

@@ -109,6 +109,9 @@ class MergedCatalog:
     def ttl_ms_of(self, record: Record) -> int:
         return self._here().ttl_ms_of(record)
 
+    def owner_may_register(self, record: Record, name: ServiceName) -> bool:
+        return self._here().owner_may_register(record, name)
+
     def check_on(
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:

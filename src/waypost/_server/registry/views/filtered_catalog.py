@@ -156,6 +156,10 @@ class FilteredCatalog:
         self.require(record.instance.service)
         return self._whole.ttl_ms_of(record)
 
+    def owner_may_register(self, record: Record, name: ServiceName) -> bool:
+        self.require(record.instance.service)
+        return self._whole.owner_may_register(record, name)
+
     def check_on(
         self, node: NodeName, check_id: str, among: Callable[[ServiceName], bool] | None = None
     ) -> CheckState | None:
