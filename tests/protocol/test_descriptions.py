@@ -76,6 +76,22 @@ def test_check_path_has_no_url_variables(url: str) -> None:
     assert check_target_of(instance_with(BASE | {"remotes": [remote]})) == "/v1/mcp"
 
 
+@pytest.mark.parametrize(
+    ("url", "path"),
+    [
+        ("http://localhost:{port}/api/mcp", "/api/mcp"),
+        ("http://localhost:3000/", "/"),
+        ("http://localhost:{port}{path}", "/mcp"),
+        ("http://localhost/{path}", "/mcp"),
+    ],
+)
+def test_server_without_a_remote_is_checked_at_its_package_path(url: str, path: str) -> None:
+    transport = {"type": "streamable-http", "url": url}
+    package = {"registryType": "oci", "identifier": "tools", "transport": transport}
+
+    assert check_target_of(instance_with(BASE | {"packages": [package]})) == path
+
+
 def test_grpc_agent_is_checked_at_its_additional_interface() -> None:
     card = BASE | {"url": "agent:50051", "preferredTransport": "GRPC"}
     card["additionalInterfaces"] = [{"url": "http://agent/rpc", "transport": "JSONRPC"}]

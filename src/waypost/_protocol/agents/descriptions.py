@@ -211,8 +211,9 @@ def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
     Callers should use only the path and query of this URL, and take the host and port from the
     instance.
     """
-    remotes = (each for each in described.remotes if each.type == "streamable-http")
-    return urlsplit(next(map(_expanded_url, remotes), mcp_path_of(instance) or "/mcp"))
+    urls = [_expanded_url(each) for each in described.remotes if each.type == "streamable-http"]
+    urls += [mcp_path_of(instance), *(each.http_path for each in described.packages)]
+    return urlsplit(next(filter(None, urls), "/mcp"))
 
 
 def _expanded_url(remote: _Remote) -> str:

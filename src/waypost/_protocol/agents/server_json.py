@@ -69,6 +69,12 @@ class Package(msgspec.Struct, frozen=True, rename="camel"):
     package_arguments: list[_NamedArgument | _PositionalArgument] | None = None
     environment_variables: list[NamedInput] | None = None
 
+    @property
+    def http_path(self) -> str:
+        """The path at which the package serves MCP, or "" if it declares no literal path."""
+        match = re.fullmatch(r"https?://[^/]+(/(?!/)[^{}?#]*)", self.transport.url)
+        return match[1] if match and self.transport.type == "streamable-http" else ""
+
 
 class Repository(msgspec.Struct, frozen=True):
     url: str | None = None
@@ -112,6 +118,7 @@ def upgraded(server: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _renamed(value: object, *, has_user_keys: bool = False) -> object:
+    """Convert nested field names to camelCase, except for the names of variables."""
     if isinstance(value, list):
         return [_renamed(each) for each in cast("list[object]", value)]
     if not isinstance(value, dict):

@@ -379,3 +379,15 @@ async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
             response = await scenario.request(path, 404, method=method)
             assert "does not forward calls" in response.json()["error"]["message"]
     assert not any(replica.requests for replica in replicas)
+
+
+async def test_url_variable_without_a_default_is_left_to_the_client(scenario: Scene) -> None:
+    variables = {"host": {}, "api": {"default": "v1"}, "key": {"isSecret": True}}
+    variables["n"] = {"format": "integer"}
+    remote = {"type": "streamable-http", "url": "https://{host}/{api}/mcp?key={key}&n={n}"}
+    replica = await scenario.add(remotes=[remote | {"variables": variables}])
+
+    (listed,) = (await scenario.get("/v0.1/servers"))["servers"][0]["server"]["remotes"]
+
+    assert listed["url"] == replica.origin + "/v1/mcp?key={key}&n={n}"
+    assert listed["variables"] == {"key": {"isSecret": True}, "n": {}}

@@ -1,8 +1,12 @@
 """Render a directory entry in the MCP, A2A and Agentic Resource Discovery (ARD) formats."""
 
+from contextlib import suppress
 from typing import Any, Final
 
+import msgspec
+
 from waypost._protocol.agents.descriptions import HTTP_BINDINGS, without_nulls
+from waypost._protocol.agents.server_json import Input
 from waypost._server.api.agents.listings import AgentReplica, Listing, reversed_domain
 from waypost._server.registry.auth.audit_log import time_text
 
@@ -21,9 +25,7 @@ def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
     given, described = listing.fields(), listing.described
     remote: Card = {"type": "streamable-http"}
     remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
-    # Remove the URL template variables. They are unused, because the declared URL is replaced with
-    # the replicas' URLs below.
-    remote.pop("variables", None)
+    variables: Card = remote.pop("variables", None) or {}
     if title := given.pop("title", ""):
         given["title"] = title[:_SUMMARY_CHARS_MAX]
     urls = dict.fromkeys(replica.mcp_url() for replica in replicas)
@@ -31,8 +33,21 @@ def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
         "$schema": f"{_SCHEMAS}/2025-12-11/server.schema.json",
         **given,
         "description": (described.description.strip() or described.name)[:_SUMMARY_CHARS_MAX],
-        "remotes": [remote | {"url": url} for url in urls],
+        "remotes": [remote | _url_fields(url, variables) for url in urls],
     }
+
+
+def _url_fields(url: str, variables: Card) -> Card:
+    """Return a remote's ``url``, with the ``variables`` that a client must still fill in."""
+    unset: Card = {}
+    for name, variable in variables.items():
+        if (escaped := f"%7B{name}%7D") in url:
+            url, unset[name] = url.replace(escaped, f"{{{name}}}"), {}
+            # Omit an invalid definition, because a typed client would reject the whole listing.
+            with suppress(msgspec.ValidationError):
+                msgspec.convert(variable, Input)
+                unset[name] = variable
+    return {"url": url, "variables": unset} if unset else {"url": url}
 
 
 def server_card(listing: Listing) -> Card:
