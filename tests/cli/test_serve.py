@@ -384,3 +384,15 @@ def test_its_log_is_one_line_per_event_with_the_time_in_utc(world: World) -> Non
         assert line[10] == "T"
         assert line[23] == "Z"
         assert line.split()[1] in ("DEBUG", "INFO", "WARNING")
+
+
+def test_reachable_node_is_named_after_its_machine(world: World) -> None:
+    with world.serving("--host", "0.0.0.0", "--insecure") as registry:
+        assert registry.ready["node"] == socket.gethostname().partition(".")[0].lower()
+
+
+def test_node_keeps_the_name_in_its_data_dir(world: World, tmp_path: Path) -> None:
+    with world.serving("--data-dir", str(tmp_path / "data"), "--name", "first"):
+        pass
+    with world.serving("--data-dir", str(tmp_path / "data")) as registry:
+        assert registry.ready["node"] == "first"

@@ -41,7 +41,10 @@ from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.systemd import notify_systemd
 from waypost._cli.terminal import warn
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.ip import is_loopback
+from waypost._protocol.member_names import is_member_name
 from waypost._server.app import Server
+from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.garbage import collect_garbage, tune_gc
@@ -78,7 +81,11 @@ def _address_text(text: str) -> str:
 @configurable
 @click.command()
 @click.option(
-    "--name", default="local", metavar="NODE", help="The name of this node in the cluster."
+    "--name",
+    default="local",
+    metavar="NODE",
+    help="The name of this node in the cluster. [default: the host name, or 'local' if the node "
+    "listens only on loopback]",
 )
 @click.option(
     "--data-dir",
@@ -228,6 +235,8 @@ def serve(
             host = own_host
     to_join, invite = read_join(seeds)
     is_secured = must_be_secured(options, host, is_invited=invite is not None)
+    if not (members or is_given("name")):
+        name = _default_name(host, data_dir) or name
     _end_on_signals()
     log_to_stderr(verbose - quiet)
     if not advertise and host in ("0.0.0.0", "::") and native_port:
@@ -250,6 +259,17 @@ def serve(
         node=node, host=host, native_port=native_port, http_port=http_port, **apis
     )
     return _serve(config, is_insecure=insecure)
+
+
+def _default_name(host: str, data_dir: str | None) -> str:
+    """Return the stored name of a node, or its host name if other machines can reach it.
+
+    Consul clients on this machine take the node's name for the machine's host name.
+    """
+    if (identity := member_identity(data_dir or "")) is not None:
+        return identity.node
+    name = socket.gethostname().partition(".")[0].lower()
+    return name if is_member_name(name) and not is_loopback(host) else ""
 
 
 def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
