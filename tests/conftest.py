@@ -42,6 +42,7 @@ LONGEST = "system/real_clients/dns/test_outage.py"
 """It waits for two minutes, so it starts first: others run meanwhile."""
 ON_SERVER_LOOP = (
     "docs/test_protocol.py",
+    "server/agent",
     "server/api",
     "server/probes",
     "server/registry/sites",

@@ -10,6 +10,8 @@ import logging
 from collections.abc import Callable, Iterable
 from itertools import islice
 
+from msgspec import structs
+
 from waypost._client.rng import random
 from waypost._protocol.commands import ReportCheck
 from waypost._protocol.health_checks import CheckKey, CheckState, CheckStatus, cut_output
@@ -91,10 +93,12 @@ class _RunningCheck:
             await asyncio.sleep(began_s + delay_s - clock())
 
     async def _probe(self) -> ProbeResult:
+        # The dialer would take ``registered_from`` for a host name, and look it up.
+        check = structs.replace(self.stored.check, registered_from="")
         try:
-            return await self._probes.probe(self.stored.check)
+            return await self._probes.probe(check)
         except Exception as error:  # The check must not keep its status if this task ends.
-            log.exception("The probe for check %r failed unexpectedly.", self.stored.check.id)
+            log.exception("The probe for check %r failed unexpectedly.", check.id)
             return ProbeResult("critical", f"The probe failed: {error}")
 
     def _publish(self, found: ProbeResult) -> None:

@@ -156,7 +156,7 @@ class AgentSession:
         """Connect and send reports until the task is canceled."""
         self._channel.hurry(round(REPORT_S * 1000))
         self._channel.open(self)
-        logged = ""
+        logged = self._why  # It is normal that the first connection takes a moment.
         try:
             while True:
                 self._is_report_due.clear()

@@ -435,14 +435,8 @@ class RequestHandler:
                 self._respond_later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
-            case wire.AGENT_REPORT:
-                report, agents = _bounded(wire.decode_agent_report(body)), self._registry.agents
-                self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), len(body))
-            case wire.AGENT_DNS:
-                query = _bounded(wire.decode_agent_query(body))
-                self._require(kind, RUN_AGENT, query.name)
-                answer = partial(self._connection.server.answer_dns, query, self._client_address)
-                self._respond_later(frame_id, wire.PIECE, answer, len(body))
+            case wire.AGENT_REPORT | wire.AGENT_DNS:
+                self._for_agent(kind, frame_id, body)
             case wire.CLUSTER:
                 self._cluster(frame_id, _bounded(wire.decode_cluster_request(body)))
             case peer_frames.INVITED:
@@ -469,6 +463,17 @@ class RequestHandler:
                     "or see docs/protocol.md.",
                     field="kind",
                 )
+
+    def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
+        if kind == wire.AGENT_REPORT:
+            report, agents = _bounded(wire.decode_agent_report(body)), self._registry.agents
+            self._require(kind, RUN_AGENT, report.name)
+            self._respond_later(frame_id, wire.PIECE, lambda: agents.report(report), len(body))
+        else:
+            query = _bounded(wire.decode_agent_query(body))
+            self._require(kind, RUN_AGENT, query.name)
+            answer = partial(self._connection.server.answer_dns, query, self._client_address)
+            self._respond_later(frame_id, wire.PIECE, answer, len(body))
 
     async def _inspect(self, request: wire.Inspect) -> bytes:
         request = replace(request, service=request.service and validate_service(request.service))

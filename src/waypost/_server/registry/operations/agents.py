@@ -24,7 +24,7 @@ from waypost._protocol.health_checks import (
     validate_node,
 )
 from waypost._protocol.versions import V3
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require_request
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import CheckOperations, Write
@@ -70,7 +70,6 @@ class AgentOperations:
     async def report(self, report: wire.AgentReport) -> wire.AgentState:
         """Store an agent's results, renew its session, and return the entries of its machine."""
         node = self._node
-        require_request(wire.AGENT_REPORT, RUN_AGENT, report.name)
         validate_node(NodeEntry(report.name, report.address))
         if not report.digest:
             # The agent forgets the registrations that the response omits, so do not lag behind.

@@ -1,0 +1,175 @@
+"""Tests for an agent whose registry is unreachable, or has lost its data."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from tests.server.agent.running import RunningAgent, Wire, running, until, wire_to
+from tests.server.api.mounted import Mounted, mounted
+
+from waypost._server.agent.journal import FILE
+from waypost.errors import CorruptData
+
+TTL = {"TTL": "10m"}
+
+
+@pytest.fixture
+async def wire(server: Mounted) -> AsyncIterator[Wire]:
+    async with wire_to(server.server.native_address) as wire:
+        yield wire
+
+
+@pytest.fixture
+async def agent(wire: Wire) -> AsyncIterator[RunningAgent]:
+    async with running(wire.address) as agent:
+        yield agent
+
+
+async def cut(wire: Wire, agent: RunningAgent) -> None:
+    wire.switch("")
+    await agent.until_in_sync(is_in_sync=False)
+
+
+async def statuses(server: Mounted) -> dict[str, str]:
+    checks = (await server.request("/v1/agent/checks?node=m1")).json()
+    return {check_id: check["Status"] for check_id, check in checks.items()}
+
+
+def services(server: Mounted) -> list[str]:
+    return sorted(server.server.node.catalog.service_names())
+
+
+async def until_reconciled(agent: RunningAgent) -> None:
+    """Wait until the agent has compared its journal with the current catalog."""
+    digest = agent.agent.session._digest
+    await agent.register("marker", Check=TTL)
+    await until(lambda: agent.agent.session._digest != digest)
+    await agent.put("agent/service/deregister/marker")
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_reads_come_from_the_cache(wire: Wire, agent: RunningAgent) -> None:
+    await agent.register("web")
+    fresh = await agent.get("health/service/web?passing&stale")
+    await agent.lookup("web.service.consul")
+    await cut(wire, agent)
+
+    index = fresh.headers["x-consul-index"]
+    for query in ("", f"&index={index}&wait=50ms"):
+        stale = await agent.get(f"health/service/web?passing{query}")
+        assert (stale.content, stale.headers["x-consul-index"]) == (fresh.content, index)
+        assert stale.headers["x-consul-knownleader"] == "false"
+    assert await agent.lookup("WEB.service.consul") == ["127.0.0.1"]
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_read_without_a_usable_response_fails(wire: Wire, agent: RunningAgent) -> None:
+    await agent.put("kv/leader")
+    for path in ("kv/leader", "status/leader", "catalog/services"):
+        await agent.get(path)
+    await cut(wire, agent)
+
+    for path in (
+        "kv/leader",
+        "status/leader",
+        "health/service/web",
+        "catalog/services?consistent",
+        "catalog/services?max_stale=1ns",
+    ):
+        assert (await agent.get(path, 500)).text.startswith("No cluster leader")
+    await agent.get("catalog/services", 500, token="another")
+    await agent.get("kv/leader?stale")
+    await agent.put("kv/leader", status=500)
+    assert await agent.lookup("web.service.consul") == "SERVFAIL"
+
+
+async def test_requests_outlast_a_failover(
+    server: Mounted, wire: Wire, agent: RunningAgent
+) -> None:
+    await agent.put("kv/key", 1)
+    index = (await agent.get("kv/key")).headers["x-consul-index"]
+    query = asyncio.create_task(agent.get(f"kv/key?raw&index={index}"))
+    await cut(wire, agent)
+    write = asyncio.create_task(agent.put("kv/key", 2))
+
+    wire.switch(server.server.native_address)
+    await write
+    assert (await query).text == "2"
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_changes_are_sent_after_the_outage(
+    server: Mounted, wire: Wire, agent: RunningAgent
+) -> None:
+    await agent.register("old")
+    await cut(wire, agent)
+    await agent.put("agent/service/deregister/old")
+    await agent.register("new", Check=TTL)
+    await agent.put("agent/check/pass/service:new")
+    await agent.register("invalid", 400, Check={"HTTP": "http://localhost/"})
+
+    wire.switch(server.server.native_address)
+    await agent.until_in_sync()
+    assert (services(server), await statuses(server)) == (["new"], {"service:new": "passing"})
+
+
+async def test_everything_is_registered_again_after_data_loss(
+    wire: Wire, agent: RunningAgent
+) -> None:
+    await agent.register("web", Checks=[TTL | {"CheckID": "kept"}, TTL | {"CheckID": "dropped"}])
+    await agent.put("agent/check/register", TTL | {"Name": "added", "ServiceID": "web"})
+    await agent.register(
+        "web", Tags=["v2"], Checks=[TTL | {"CheckID": "kept"}, TTL | {"CheckID": "dropped"}]
+    )
+    await agent.put("agent/check/deregister/dropped")
+    await agent.put("agent/check/pass/kept")
+    await agent.put("agent/maintenance?enable=true")
+    await until_reconciled(agent)
+
+    async with mounted() as empty:
+        await cut(wire, agent)
+        wire.switch(empty.server.native_address)
+        await agent.until_in_sync()
+
+        assert (await agent.get("catalog/services")).json() == {"consul": [], "web": ["v2"]}
+        assert await statuses(empty) == {
+            "kept": "passing",
+            "added": "critical",
+            "_node_maintenance": "critical",
+        }
+
+
+async def test_removal_by_an_operator_is_not_undone(
+    server: Mounted, wire: Wire, agent: RunningAgent
+) -> None:
+    await agent.register("kept")
+    await agent.register("removed")
+    await server.registry.deregister("removed", "removed@m1")
+    await until_reconciled(agent)
+
+    async with mounted() as empty:
+        await cut(wire, agent)
+        wire.switch(empty.server.native_address)
+        await agent.until_in_sync()
+        assert services(empty) == ["kept"]
+
+
+async def test_data_directory_keeps_registrations_across_a_restart(
+    server: Mounted, tmp_path: Path
+) -> None:
+    async with running(server.server.native_address, data_dir=tmp_path) as agent:
+        await agent.register("web")
+    assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
+
+    async with mounted() as empty, running(empty.server.native_address, data_dir=tmp_path) as agent:
+        await agent.until_in_sync()
+        assert services(empty) == ["web"]
+
+
+async def test_damaged_data_directory_stops_the_agent(server: Mounted, tmp_path: Path) -> None:
+    (tmp_path / FILE).write_text("damaged")
+
+    with pytest.raises(CorruptData, match="Delete it"):
+        async with running(server.server.native_address, data_dir=tmp_path):
+            pass
