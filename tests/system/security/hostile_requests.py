@@ -240,9 +240,16 @@ _NACOS = {
     **_cases(
         *(
             f"{method} /nacos/{api}/ns/instance"
-            for api in ("v1", "v2", "v3/client", "v3/admin")
+            for api in ("v1", "v2", "v3/admin")
             for method in ("POST", "PUT", "PATCH", "GET", "DELETE")
         ),
+        *(f"{method} /nacos/v3/client/ns/instance" for method in ("POST", "DELETE")),
+        *(
+            f"{method} /nacos/{api}/ns/instance/metadata/batch"
+            for api in ("v1", "v2", "v3/admin")
+            for method in ("PUT", "DELETE")
+        ),
+        "PUT /nacos/v3/admin/ns/instance/partial",
         *(f"PUT /nacos/{api}/ns/instance/beat" for api in ("v1", "v2")),
         of=_queries(_NACOS_HOST, f"{_NACOS_HOST}&groupName=orders&ephemeral=false"),
     ),
@@ -252,12 +259,15 @@ _NACOS = {
         *(f"GET /nacos/v1/{path}" for path in ("ns/operator/metrics", "console/health/readiness")),
         *(
             f"GET /nacos/v1/ns/{path}"
-            for path in ("service", "catalog/instances", "catalog/services")
+            for path in ("service", "catalog/instances", "catalog/service", "catalog/services")
         ),
         *(f"GET /nacos/v1/console/{path}" for path in ("namespaces", "health/liveness")),
         *(f"GET /nacos/v2/{path}" for path in ("ns/service", "ns/operator/metrics")),
         *("GET /nacos/v2/console/namespace/list", "GET /nacos/actuator/health"),
         *(f"GET /nacos/v3/admin/core/state/{path}" for path in ("readiness", "liveness")),
+        *(f"GET /nacos/v2/console/health/{path}" for path in ("readiness", "liveness")),
+        *(f"GET /nacos/v3/admin/ns/{path}" for path in ("service", "ops/metrics")),
+        *("GET /nacos/v2/ns/catalog/instances", "GET /nacos"),
         "GET /nacos/v3/admin/core/namespace/list",
         of=_queries(f"serviceName=oRdErS&pageSize={2**62}", "serviceName=orders&clusters=,,,"),
     ),
@@ -268,6 +278,7 @@ _NACOS = {
             for method in ("POST", "GET", "DELETE")
         ),
         *("GET /nacos/v3/client/cs/config", "POST /nacos/v1/cs/configs/listener"),
+        "GET /nacos/v3/admin/cs/config/list",
         of=[
             Case("group=odd&dataId=a", "content=" + "%41" * 30_000),
             Case("group=odd&dataId=../../../orders/a&content=x&search=blur"),

@@ -113,11 +113,13 @@ async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_o
 
 
 async def test_version_3_lists_services_in_pages(world: World):
-    for name in ("G@@web-a", "G@@web-b", "G@@pay", "web"):
+    for name in ("X@@web-a", "X@@web-b", "X@@pay", "web"):
         await world.http("POST /v1/ns/instance", **WEB | {"serviceName": name})
-    params = {"groupNameParam": "G", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
+    params = {"groupNameParam": "X", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
     page = (await world.http("GET /v3/admin/ns/service/list", **params))["data"]
-    assert (page["totalCount"], page["pageItems"]) == (2, [{"name": "web-b", "groupName": "G"}])
+    (item,) = page["pageItems"]
+    assert (page["totalCount"], item["name"], item["ipCount"]) == (2, "web-b", 1)
+    assert (await world.http("GET /v3/admin/ns/service/list"))["data"]["totalCount"] == 4
 
 
 async def test_paths_that_tools_call(world: World):
@@ -130,6 +132,68 @@ async def test_paths_that_tools_call(world: World):
     (summary,) = (await world.http("GET /v1/ns/catalog/services"))["serviceList"]
     assert (summary["name"], summary["healthyInstanceCount"]) == ("web", 1)
     assert await world.http("GET /actuator/health") == {"status": "UP"}
+    assert await world.http("GET /v1/console/health/readiness") == "OK"
+    assert await world.http("GET /") == "ok"
+    assert (await world.http("PUT /v2/ns/instance/beat", **WEB))["code"] == 10200
+    assert (await world.http("GET /v2/ns/catalog/instances", **WEB))["data"]["count"] == 1
+    assert (await world.http("GET /v1/ns/catalog/service", **WEB))["service"]["name"] == "web"
+    assert "DEFAULT" in (await world.http("GET /v3/admin/ns/service", **WEB))["data"]["clusterMap"]
+    (service,) = await world.http("GET /v1/ns/catalog/services", withInstances=True)
+    assert service["clusterMap"]["DEFAULT"]["hosts"][0]["valid"]
+    (public,) = (await world.http("GET /v3/admin/core/namespace/list"))["data"]
+    assert public["namespace"] == "public"
+
+
+async def test_unsupported_requests_are_refused(world: World):
+    await world.http("PUT /v1/ns/service", 501, **WEB, protectThreshold=0.5)
+    await world.http("GET /v1/ns/service/list", 400, groupName="*")
+    await world.http("GET /v1/console/namespaces", 501, checkNamespaceIdExist=True)
+
+
+async def test_a_disabled_instance_stays_healthy(world: World):
+    await world.http("POST /v1/ns/instance", **WEB, enabled=False)
+    host = await world.http("GET /v1/ns/instance", **WEB)
+    assert (host["enabled"], host["healthy"]) == (False, True)
+    assert (await world.http("GET /v1/ns/instance/list", **WEB))["hosts"] == []
+
+
+async def test_an_operator_enables_an_instance_during_its_restart(world: World):
+    await world.http("PUT /v1/ns/instance", 404, **WEB, enabled=True)
+    await world.http("POST /v1/ns/instance", **WEB)
+    await world.http("PUT /v1/ns/instance", **WEB, enabled=False)
+    await world.http("DELETE /v1/ns/instance", **WEB)
+    await world.http("PUT /v3/admin/ns/instance/partial", **WEB, enabled=True)
+    await world.http("POST /v1/ns/instance", **WEB)
+    assert (await world.http("GET /v1/ns/instance", **WEB))["enabled"]
+
+
+async def test_metadata_batches_change_only_the_operator_pairs(world: World):
+    async def listed() -> dict[int, dict[str, str]]:
+        hosts = (await world.http("GET /v1/ns/instance/list", **WEB))["hosts"]
+        return {host["port"]: host["metadata"] for host in hosts}
+
+    path = "/v1/ns/instance/metadata/batch"
+    for port in (80, 81):
+        await world.http("POST /v1/ns/instance", **WEB | {"port": port}, metadata="own=1")
+    some = json.dumps([{"ip": "127.0.0.1", "port": port} for port in ("81", 82)])
+    await world.http(f"PUT {path}", serviceName="web", metadata="a=1")
+    result = await world.http(f"PUT {path}", serviceName="web", metadata="b=2", instances=some)
+    assert result == {"updated": ["127.0.0.1:81:unknown:DEFAULT:ephemeral"]}
+    assert await listed() == {80: {"own": "1", "a": "1"}, 81: {"own": "1", "a": "1", "b": "2"}}
+
+    await world.http(f"DELETE {path}", serviceName="web", metadata="a=,own=")
+    assert await listed() == {80: {"own": "1"}, 81: {"own": "1", "b": "2"}}
+    await world.http(f"PUT {path}", 400, serviceName="web", metadata="a=1", instances="[{")
+
+
+async def test_port_0_is_kept_apart_from_the_placeholder_port(world: World):
+    for port in (0, 1):
+        await world.http("POST /v1/ns/instance", **WEB | {"port": port}, clusterName="east")
+    hosts = (await world.http("GET /v1/ns/instance/list", **WEB))["hosts"]
+    assert [(host["port"], host["metadata"]) for host in hosts] == [(0, {}), (1, {})]
+    await world.http("DELETE /v1/ns/instance", **WEB | {"port": 0})
+    (host,) = (await world.http("GET /v1/ns/instance/list", **WEB))["hosts"]
+    assert host["port"] == 1
 
 
 async def test_an_instance_is_identified_by_its_address(world: World):

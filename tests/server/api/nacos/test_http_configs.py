@@ -39,6 +39,7 @@ async def test_all_versions_share_the_configurations(world: World):
     assert (await (await world.connect()).request("ConfigQueryRequest", **CONFIG))["content"]
     assert (await world.http("DELETE /v2/cs/config", **CONFIG))["data"] is True
     await world.http(f"GET {V1}", 404, **CONFIG)
+    assert (await world.http("GET /v3/client/cs/config", **CONFIG))["code"] == 20004
 
 
 async def test_compare_and_set_creates_a_missing_configuration(world: World):
@@ -51,6 +52,9 @@ async def test_search_and_namespace_list(world: World):
         await world.http(f"POST {V1}", tenant=tenant, group="G", dataId=name, content="x")
     page = await world.http(f"GET {V1}", search="blur", dataId="a*")
     assert [each["dataId"] for each in page["pageItems"]] == ["a/1", "a2"]
+    page = (await world.http("GET /v3/admin/cs/config/list", namespaceId="dev"))["data"]
+    assert [each["dataId"] for each in page["pageItems"]] == ["a3"]
+    await world.http(f"GET {V1}", 501, search="blur", config_tags="a")
     namespaces = (await world.http("GET /v1/console/namespaces"))["data"]
     assert [(each["namespace"], each["configCount"]) for each in namespaces] == [
         ("", 3),

@@ -42,7 +42,7 @@ async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
     for kind in ("Query", "Publish", "Remove", "BatchListen"):
         await peer.request(f"Config{kind}Request", 403, **foreign)
     api = world.server.server.listener(HttpListener).server.dispatcher._mounted["nacos"]
-    params = SHOP | {"serviceName": "vault", "accessToken": peer.token}
+    params = SHOP | {"serviceName": "vault", "metadata": "a=1", "accessToken": peer.token}
     for path, routes in api.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
             await world.http(f"{method} {path}", 403, **params)

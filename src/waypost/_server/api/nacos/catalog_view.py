@@ -7,6 +7,7 @@ Draining instances are omitted, just as Nacos omits disabled instances.
 
 import asyncio
 import itertools
+import math
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, TypeVar
@@ -392,6 +393,8 @@ class CatalogView:
         self, namespace: str | None, group: str | None, principal: Principal | None
     ) -> list[str]:
         """Return the sorted names of the services in a group."""
+        if group == "*":
+            raise Invalid("The groupName must not be a pattern. Name one group.", field="groupName")
         requested = read_name(namespace, group, "any")
         names = cooperatively(await self.all_names(principal))
         place = requested.namespace, requested.group
@@ -417,6 +420,12 @@ def page_of(items: list[_T], number: int, size: int) -> list[_T]:
         raise Invalid(f"The pageSize must not be negative, but it is {size}.", field="pageSize")
     start = max(number - 1, 0) * size
     return items[start : start + size]
+
+
+def page_fields(count: int, number: int, size: int) -> dict[str, object]:
+    """Return the fields that describe one page of a list with ``count`` items."""
+    pages = math.ceil(count / max(size, 1))
+    return {"totalCount": count, "pageNumber": number, "pagesAvailable": pages}
 
 
 def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName, ...]:

@@ -6,7 +6,6 @@ only sent after a quorum has confirmed that the configuration does not exist.
 
 import asyncio
 import contextlib
-import math
 from typing import Final
 from urllib.parse import quote
 
@@ -16,11 +15,12 @@ from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.api.http_server.app import BufferedResponse, compacted, response_of
 from waypost._server.api.http_server.disconnects import run_until_disconnect
 from waypost._server.api.nacos import configs
-from waypost._server.api.nacos.catalog_view import page_of
+from waypost._server.api.nacos.catalog_view import page_fields, page_of
 from waypost._server.api.nacos.parameters import NacosParameters
 from waypost._server.api.nacos.payloads import (
     ConfigId,
     ConfigPublishRequest,
+    Envelope,
     KnownConfig,
     NoConfig,
     NotServed,
@@ -36,6 +36,7 @@ _EARLY_MS: Final = 500
 """How long before the client's timeout a listener responds. Nacos uses the same margin."""
 _WAIT_MS_MAX: Final = 120_000
 """The longest wait of a listener. Clients request 30 s by default."""
+_RESOURCE_NOT_FOUND: Final = 20_004
 _END_OF_CONFIG, _END_OF_FIELD = "\x01", "\x02"
 
 
@@ -56,10 +57,10 @@ class ConfigRoutes:
     async def get_v1(self, given: NacosParameters) -> object:
         """Return a configuration's content, its details, or the result of a search."""
         if given.search:
-            return await self._search(given)
+            return _json_response(await self._search(given))
         if given.show == "all":
             return await self.details(given)
-        fields = await self.query(given)
+        fields = await self._query(given)
         headers = [
             (b"config-type", str(fields["contentType"]).encode()),
             (b"content-md5", str(fields["md5"]).encode()),
@@ -68,14 +69,25 @@ class ConfigRoutes:
         content = str(fields["content"]).encode()
         return BufferedResponse.of(content, 200, b"text/plain;charset=UTF-8", headers)
 
+    async def get_v3(self, given: NacosParameters) -> object:
+        try:
+            return {"resultCode": 200, "errorCode": 0, "success": True} | await self._query(given)
+        except NoConfig as error:
+            # Unlike the other routes, this one reports a missing configuration with status 200.
+            return Envelope(_RESOURCE_NOT_FOUND, error.message)
+
+    async def search_v3(self, given: NacosParameters) -> object:
+        page = await self._search(msgspec.structs.replace(given, search=given.search or "blur"))
+        return _json_response([b'{"code":0,"message":"success","data":', *page, b"}"])
+
     async def content(self, given: NacosParameters) -> object:
-        return (await self.query(given))["content"]
+        return (await self._query(given))["content"]
 
     async def details(self, given: NacosParameters) -> object:
-        fields = await self.query(given)
+        fields = await self._query(given)
         return _details(_config_of(given), fields)
 
-    async def query(self, given: NacosParameters) -> dict[str, object]:
+    async def _query(self, given: NacosParameters) -> dict[str, object]:
         config, principal = _config_of(given), PRINCIPAL.get()
         try:
             return configs.query(self._registry, config, principal)
@@ -152,7 +164,12 @@ class ConfigRoutes:
             if (config := configs.config_of(pair.key))
         ]
 
-    async def _search(self, given: NacosParameters) -> object:
+    async def _search(self, given: NacosParameters) -> list[bytes]:
+        """Return one page of the matching configurations, as chunks of JSON."""
+        if given.app_name or given.tags or given.config_tags or given.detail or given.config_detail:
+            raise NotServed(
+                "Waypost cannot search by application, tag or content. Search by group and dataId."
+            )
         wanted = _config_of(given)
 
         def matches(text: str | None, pattern: str | None) -> bool:
@@ -167,15 +184,18 @@ class ConfigRoutes:
             and matches(config.group, wanted.group)
             and matches(config.data_id, wanted.data_id)
         ]
-        pages = math.ceil(len(found) / max(given.page_size, 1))
-        head = {"totalCount": len(found), "pageNumber": given.page_no, "pagesAvailable": pages}
+        head = page_fields(len(found), given.page_no, given.page_size)
         parts = [msgspec.json.encode(head)[:-1] + b',"pageItems":[']
         async for config, pair in cooperatively(page_of(found, given.page_no, given.page_size)):
             self._registry.note_read(pair.key, PRINCIPAL.get())
             as_sent = msgspec.structs.replace(config, tenant=wanted.tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
             parts.append(item if len(parts) == 1 else b"," + item)
-        return response_of(compacted([*parts, b"]}"]), b"application/json", [])
+        return [*parts, b"]}"]
+
+
+def _json_response(chunks: list[bytes]) -> object:
+    return response_of(compacted(chunks), b"application/json", [])
 
 
 def _config_of(given: NacosParameters) -> ConfigId:
@@ -211,7 +231,7 @@ def _is_like(text: str, pattern: str) -> bool:
 
 def _details(config: ConfigId, fields: dict[str, object]) -> dict[str, object]:
     names_v3 = {"namespaceId": config.tenant or PUBLIC, "groupName": config.group}
-    return fields | config.as_sent() | names_v3 | {"type": fields["contentType"]}
+    return fields | config.as_sent() | names_v3 | {"type": fields["contentType"], "appName": ""}
 
 
 def _listened(given: NacosParameters) -> list[KnownConfig]:

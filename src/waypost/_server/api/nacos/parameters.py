@@ -36,6 +36,12 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
     metadata: dict[str, object] | None = None
 
 
+class _Place(msgspec.Struct, frozen=True, rename="camel", gc=False):
+    ip: str
+    port: int
+    cluster_name: str | None = None
+
+
 class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """The request parameters that any Nacos route accepts. Unknown parameters are ignored."""
 
@@ -54,16 +60,20 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     cluster: str = ""
     clusters: str = ""
     ip: str = ""
-    port: int = 0
+    port: int | None = None
     weight: float | None = None
     healthy: bool = True
     enabled: bool | None = None
     enable: bool | None = None
     ephemeral: bool = True
     metadata: str = ""
+    instances: str = ""
     beat: str = ""
     heart_beat: bool = False
     healthy_only: bool = False
+    enabled_only: bool | None = None
+    with_instances: bool = False
+    check_namespace_id_exist: bool = False
     page_no: int = 1
     page_size: int = 20
     tenant: str = ""
@@ -78,6 +88,12 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     export: bool = False
     export_v2: bool = False
     search: str = ""
+    app_name: str = ""
+    config_tags: str = ""
+    config_detail: str = ""
+    tags: str = msgspec.field(default="", name="config_tags")
+    detail: str = msgspec.field(default="", name="config_detail")
+    """Version 1 spells the two preceding parameters with underscores."""
     show: str = ""
     listening_configs: str = msgspec.field(default="", name="Listening-Configs")
 
@@ -96,7 +112,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
                 cluster_name=beat.cluster or self.cluster_name,
                 metadata=pairs,
             )
-        if not self.ip or not self.port:
+        if not self.ip or self.port is None:
             field = "port" if self.ip else "ip"
             raise Invalid(f"The {field} parameter is required.", field=field)
         enabled = self.enable if self.enabled is None else self.enabled
@@ -108,8 +124,17 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
             enabled=enabled is not False,
             ephemeral=self.ephemeral,
             cluster_name=self.cluster_name or self.cluster,
-            metadata=_read_metadata(self.metadata) if self.metadata else None,
+            metadata=self.pairs(),
         )
+
+    def pairs(self) -> dict[str, str | None] | None:
+        """Parse the ``metadata`` parameter."""
+        return _read_metadata(self.metadata) if self.metadata else None
+
+    def hosts(self) -> list[Host]:
+        """Parse the ``instances`` parameter, which selects the instances of a batch."""
+        places = _decode("instances", self.instances or "[]", list[_Place])
+        return [Host(each.ip, each.port, cluster_name=each.cluster_name) for each in places]
 
 
 async def read_parameters(request: Request, *, is_authenticated: bool = True) -> NacosParameters:
@@ -167,6 +192,4 @@ def _decode(field: str, text: str, kind: type[_T]) -> _T:
     try:
         return msgspec.json.decode(text, type=kind, strict=False)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise Invalid(
-            f"The {field} parameter must be a JSON object: {error}", field=field
-        ) from None
+        raise Invalid(f"The {field} parameter has invalid JSON: {error}", field=field) from None

@@ -63,6 +63,14 @@ _ERROR_CODES: Final[dict[type[WaypostError], int]] = {
 }
 
 
+class Envelope(msgspec.Struct, frozen=True, gc=False):
+    """A response of the HTTP API in versions 2 and 3. The code 0 means success."""
+
+    code: int
+    message: str
+    data: object = None
+
+
 class Message(msgspec.Struct, frozen=True, kw_only=True, rename="camel", gc=False):
     """The base class of the messages that clients send.
 

@@ -36,7 +36,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId
+from waypost.model import NACOS_NAME_KEY, NO_PORT, InstanceKey, Record, ServiceName, SessionId
 from waypost.model._limits import TTL_MS_MAX, TTL_MS_MIN
 
 BATCH_MAX: Final = 2_000
@@ -95,14 +95,12 @@ class Registrations:
 
     async def _at_address(self, name: NacosName, host: Host) -> list[Record]:
         """Return the Nacos registrations that have the host's address and kind, in any cluster."""
-        if not 0 < host.port <= 65_535:
+        if not 0 <= host.port <= 65_535:
             return []
-        packed, by_name = pack(host.bare_ip) + pack(host.port), self._node.catalog.services.by_name
-        services = [by_name[each] for each in (name.plain, name.hashed) if each in by_name]
-        rows = [row for service in services for row in service.rows.values()]
+        packed = pack(host.bare_ip) + pack(host.port or NO_PORT)
         records = [
             unpack(row)
-            async for batch in cooperatively(batches(rows))
+            async for batch in cooperatively(batches(self._rows(name)))
             for row in batch
             if packed in row
         ]
@@ -112,6 +110,32 @@ class Registrations:
             if record.instance.id == id_of(name, replace(host, cluster_name=record.instance.zone))
             and is_ephemeral(record) == host.ephemeral
         ]
+
+    def _rows(self, name: NacosName) -> list[Row]:
+        by_name = self._node.catalog.services.by_name
+        services = [by_name[each] for each in (name.plain, name.hashed) if each in by_name]
+        return [row for service in services for row in service.rows.values()]
+
+    async def find_all(self, name: NacosName, hosts: list[Host]) -> list[Record]:
+        """Return the current records of some hosts, or of all Nacos hosts if the list is empty.
+
+        Raise ``Denied`` if the principal may not change the service.
+        """
+        await self._node.barrier()
+        require(Deregister(self._service_of(name) or name.plain, ""))
+        if hosts:
+            records = [self.find(name, host) async for host in cooperatively(hosts)]
+            return list({key_of(record): record for record in records if record}.values())
+        return [
+            record
+            async for record in cooperatively(map(unpack, self._rows(name)))
+            if NACOS_NAME_KEY in record.instance.meta and name.includes(record.instance)
+        ]
+
+    def retained_override(self, name: NacosName, host: Host) -> InstanceKey | None:
+        """Return the key of the override that has outlived a host's registration, if any."""
+        keys = ((service, id_of(name, host)) for service in (name.plain, name.hashed))
+        return next((key for key in keys if key in self._node.catalog.overrides.layers), None)
 
     async def find_latest(self, name: NacosName, host: Host) -> Record | None:
         """Look up the current record of an instance that the client wants to change.
@@ -358,5 +382,5 @@ def _refuse_if_persistent(before: Record | None) -> None:
 
 
 def _check_of(name: NacosName, host: Host) -> Check:
-    target = join_host_port(host.bare_ip, host.port)
+    target = join_host_port(host.bare_ip, host.port or NO_PORT)
     return Check(id_of(name, host), "TCP port", "tcp", target, interval_ms=BEAT_MS, up_after=1)

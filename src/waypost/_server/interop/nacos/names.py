@@ -29,8 +29,18 @@ BRACKETS_KEY: Final = "nacos.brackets"
 
 Spring Cloud Alibaba inserts the address into URLs unchanged, so lists must restore the brackets.
 """
+NO_PORT_KEY: Final = "nacos.no-port"
+"""The metadata key that marks an instance with port 0, such as a Dubbo consumer."""
 NAME_KEYS: Final = frozenset(
-    (NAMESPACE_KEY, GROUP_KEY, NACOS_NAME_KEY, NACOS_ALIAS_KEY, OWN_ID_KEY, BRACKETS_KEY)
+    (
+        NAMESPACE_KEY,
+        GROUP_KEY,
+        NACOS_NAME_KEY,
+        NACOS_ALIAS_KEY,
+        OWN_ID_KEY,
+        BRACKETS_KEY,
+        NO_PORT_KEY,
+    )
 )
 
 _DIGEST_CHARS: Final = 8
