@@ -79,6 +79,10 @@ class _Page(msgspec.Struct, frozen=True, rename="camel"):
     page_items: list[_Named]
 
 
+class _Service(msgspec.Struct, frozen=True, rename="camel"):
+    cluster_map: dict[str, object] | None = None
+
+
 class _Registration(msgspec.Struct, frozen=True):
     metadata: dict[str, str | None] | None = None
 
@@ -209,8 +213,16 @@ class NacosBackend(HttpBackend):
         if self._api == _V1:
             response = await self.request("GET", f"{_V1}/instance/list", params=_query(name))
             return msgspec.json.decode(response.content, type=_HostsV1).hosts
-        response = await self.request("GET", "/v3/client/ns/instance/list", params=_query(name))
-        return msgspec.json.decode(response.content, type=_ResponseV3[list[Host]]).data
+        # Without a list of clusters, Nacos 3.0 to 3.2 returns only the default cluster
+        # (alibaba/nacos#14778). The statuses 400 and 404 mean that the service does not exist.
+        query = _query(name)
+        response = await self.request("GET", f"{_V3}/service", params=query, accept=(400, 404))
+        clusters = (
+            _decode(response.content, _Service, _V3).cluster_map if response.is_success else {}
+        )
+        query["clusterName"] = ",".join(clusters or ())
+        response = await self.request("GET", "/v3/client/ns/instance/list", params=query)
+        return _decode(response.content, list[Host], _V3)
 
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)
@@ -251,8 +263,17 @@ class NacosBackend(HttpBackend):
 
     async def dubbo_mapping(self, namespace: str, /) -> dict[str, str]:
         del namespace  # The consumers of this registry use the namespace in its URL.
+        try:
+            return await self._read_mapping(self._api)
+        except Rejected:
+            if self._api != _V1:
+                raise
+            # By default, Nacos 3.0 and 3.1 serve version 1 for naming, but not for searches.
+            return await self._read_mapping(_V3)
+
+    async def _read_mapping(self, api: str) -> dict[str, str]:
         mapping: dict[str, str] = {}
-        if self._api == _V1:
+        if api == _V1:
             tenant = "" if self._namespace == PUBLIC else self._namespace
             path, scope = "/v1/cs/configs", {"tenant": tenant, "group": "mapping"}
         else:
@@ -261,22 +282,17 @@ class NacosBackend(HttpBackend):
         query = scope | {"search": "accurate", "dataId": "", "pageSize": NAMES_PER_PAGE}
         for number in itertools.count(1):
             body = (await self.request("GET", path, params=query | {"pageNo": number})).content
-            page = self._decode(body, _Configs)
+            page = _decode(body, _Configs, api)
             for config in page.page_items:
                 content = config.content
                 if content is None:  # The v3 API lists configurations without their content.
                     one = scope | {"dataId": config.data_id}
                     response = await self.request("GET", "/v3/admin/cs/config", params=one)
-                    content = self._decode(response.content, _Config).content
+                    content = _decode(response.content, _Config, api).content
                 mapping[config.data_id] = content or ""
             if number >= page.pages_available:
                 break
         return mapping
-
-    def _decode(self, body: bytes, kind: type[_T]) -> _T:
-        if self._api != _V1:
-            body = bytes(msgspec.json.decode(body, type=_ResponseV3[msgspec.Raw]).data)
-        return msgspec.json.decode(body, type=kind)
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
         # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
@@ -338,7 +354,9 @@ class NacosBackend(HttpBackend):
             params=_place(name, host),
             accept=(400, 500, *_NO_SUCH_API),
         )
-        return response.is_success and not _is_copy(self._decode(response.content, _Registration))
+        return response.is_success and not _is_copy(
+            _decode(response.content, _Registration, self._api)
+        )
 
     async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
         """Fetch the Nacos instances that currently have the same IP address and port as ``host``.
@@ -349,6 +367,12 @@ class NacosBackend(HttpBackend):
         return [
             each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
         ]
+
+
+def _decode(body: bytes, kind: type[_T], api: str) -> _T:
+    if api != _V1:
+        body = bytes(msgspec.json.decode(body, type=_ResponseV3[msgspec.Raw]).data)
+    return msgspec.json.decode(body, type=kind)
 
 
 def _length(metadata: Mapping[str, str | None]) -> int:
