@@ -2,13 +2,16 @@
 
 import asyncio
 
+import dns.message
 import pytest
 from tests.server.agent.running import running, until, wire_to
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol.commands import DropNode
 from waypost._protocol.health_checks import Check
+from waypost._protocol.wire import AgentQuery
 from waypost._server.agent import checks
+from waypost._server.api.dns.message import Question, read_query
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.registry.operations import agents
@@ -156,3 +159,20 @@ async def test_blocking_query_ends_when_its_client_leaves(server: Mounted) -> No
 
         query.cancel()
         await until(lambda: not tunnels._busy)
+
+
+@pytest.mark.parametrize(("client", "may_recurse"), [("10.0.0.1", True), ("8.8.8.8", False)])
+async def test_agent_is_no_open_resolver(server: Mounted, client: str, may_recurse: bool) -> None:
+    async def echo(request: AgentQuery, _: str) -> bytes:
+        return request.query
+
+    server.server.native.answer_dns = echo
+    query, replies = dns.message.make_query("example.com", "A").to_wire(), asyncio.Queue[bytes]()
+    question = read_query(query)
+    assert isinstance(question, Question)
+    async with running(server.server.native_address) as agent:
+        agent.agent._dns._forward(query, question, (client, 53), replies.put_nowait)
+        forwarded = read_query(await replies.get())
+
+    assert isinstance(forwarded, Question)
+    assert forwarded.wants_recursion == may_recurse

@@ -9,17 +9,20 @@ import contextlib
 import time
 from typing import Final
 
+from msgspec import structs
+
 from waypost._client.rng import random
 from waypost._protocol import wire
 from waypost._server.agent.cache import Cache
 from waypost._server.agent.session import AgentSession
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
-from waypost._server.api.dns.forwarder import AT_ONCE_MAX
+from waypost._server.api.dns.forwarder import AT_ONCE_MAX, may_forward_for
 from waypost._server.api.dns.message import (
     NOERROR,
     NXDOMAIN,
     QUESTION_AT,
+    RD,
     SERVFAIL,
     Bad,
     Question,
@@ -95,7 +98,7 @@ class DnsProxy:
         self,
         data: bytes,
         question: Question | Alias,
-        _: Address,
+        client: Address,
         send: Send,
         *,
         over_tcp: bool = False,
@@ -104,6 +107,10 @@ class DnsProxy:
         if len(self._tasks) >= AT_ONCE_MAX:
             send(_failure(data, question))
             return
+        if not may_forward_for(client[0]):
+            # The node sees only the agent's address, so it would resolve any name for anybody.
+            data = data[:2] + (int.from_bytes(data[2:4]) & ~RD).to_bytes(2) + data[4:]
+            question = structs.replace(question, flags=question.flags & ~RD)
 
         async def answer() -> None:
             send(await self._reply(data, question, over_tcp))
@@ -122,14 +129,14 @@ class DnsProxy:
                     await session.wait_for_change(STALE_AFTER_S)
                 if (connection := session.connection) is not None:
                     reply = wire.decode_bytes(await connection.request(wire.AGENT_DNS, request))
-                    if reply[3] & 0xF in (NOERROR, NXDOMAIN):
+                    code = reply[3] & 0xF
+                    if code in (NOERROR, NXDOMAIN):
                         self._cache.put(key, reply, len(data) + len(reply))
-                    elif cached is not None and reply[3] & 0xF == SERVFAIL:
-                        return _as_reply_to(data, question, cached[0])
-                    return reply
-        return (
-            _failure(data, question) if cached is None else _as_reply_to(data, question, cached[0])
-        )
+                    if code != SERVFAIL:
+                        return reply
+        if cached is None:
+            return _failure(data, question)
+        return _as_reply_to(data, question, cached[0])
 
 
 def _parse(data: bytes) -> bytes | Question | None:

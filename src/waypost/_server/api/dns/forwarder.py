@@ -12,6 +12,7 @@ upstream message. Pointers must point backward (RFC 1035, section 4.1.4), which 
 
 import asyncio
 import contextlib
+import ipaddress
 import secrets
 import struct
 from collections.abc import Sequence
@@ -236,3 +237,12 @@ def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
             name += reply[at : at + 1 + length]
             at += 1 + length
     return None
+
+
+def may_forward_for(host: str) -> bool:
+    """Return True if queries from this client may be forwarded upstream.
+
+    Only clients with a private, loopback or link-local address may use forwarding.
+    """
+    address = ipaddress.ip_address(host.partition("%")[0])
+    return address.is_private or address.is_loopback or address.is_link_local

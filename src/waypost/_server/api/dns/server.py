@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import ipaddress
 import socket
 import time
 from functools import partial
@@ -19,6 +18,7 @@ from waypost._server.api.dns.forwarder import (
     as_ours,
     has_failed,
     is_cut,
+    may_forward_for,
     read_records,
     write_question,
 )
@@ -233,7 +233,7 @@ class DnsServer:
         """Resolve an external name upstream, or reply locally if forwarding is not allowed."""
         forwarder = self._forwarder
         question = about.question if isinstance(about, Alias) else about
-        if forwarder is None or not question.wants_recursion or not _may_forward_for(sender[0]):
+        if forwarder is None or not question.wants_recursion or not may_forward_for(sender[0]):
             if isinstance(about, Alias):
                 send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
             else:
@@ -275,12 +275,3 @@ class DnsServer:
         send(
             self._replies.with_alias(data, about, records, over_tcp=over_tcp, is_cut=is_cut(answer))
         )
-
-
-def _may_forward_for(host: str) -> bool:
-    """Return True if queries from this client may be forwarded upstream.
-
-    Only clients with a private, loopback or link-local address may use forwarding.
-    """
-    address = ipaddress.ip_address(host.partition("%")[0])
-    return address.is_private or address.is_loopback or address.is_link_local
