@@ -8,6 +8,7 @@ import pytest
 from tests.server.agent.running import RunningAgent, Wire, running, until, wire_to
 from tests.server.api.mounted import Mounted, mounted
 
+from waypost._server.agent import journal
 from waypost._server.agent.journal import FILE
 from waypost.errors import CorruptData
 
@@ -173,3 +174,55 @@ async def test_damaged_data_directory_stops_the_agent(server: Mounted, tmp_path:
     with pytest.raises(CorruptData, match="Delete it"):
         async with running(server.server.native_address, data_dir=tmp_path):
             pass
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_last_change_during_an_outage_wins(
+    server: Mounted, wire: Wire, agent: RunningAgent
+) -> None:
+    await agent.register("web", Check=TTL)
+    await agent.register("db", token="first")
+    await cut(wire, agent)
+    await agent.put("agent/check/deregister/service:web")
+    await agent.register("web", Check=TTL)
+    await agent.put("agent/service/deregister/db", token="second")
+    await agent.register("db", token="first")
+
+    wire.switch(server.server.native_address)
+    await agent.until_in_sync()
+    assert (services(server), list(await statuses(server))) == (["db", "web"], ["service:web"])
+
+
+@pytest.mark.usefixtures("no_hold")
+async def test_updates_of_unknown_checks_do_not_prolong_an_outage(
+    server: Mounted, wire: Wire, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cut(wire, agent)
+    for number in range(20):
+        await agent.put(f"agent/check/pass/unknown-{number}")
+    report, reports = server.registry.agents.report, []
+    monkeypatch.setattr(
+        server.registry.agents, "report", lambda body: reports.append(body) or report(body)
+    )
+
+    wire.switch(server.server.native_address)
+    await agent.until_in_sync()
+    assert len(reports) < 20
+
+
+async def test_growing_registration_counts_toward_the_journal_limit(
+    agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 1_000)
+    await agent.register("web")
+    await agent.register("web")
+    await agent.register("web", 429, Meta={"key": "x" * 500})
+
+
+async def test_rotated_tokens_do_not_fill_the_journal(
+    agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 3_000)
+    for number in range(5):
+        await agent.register("web", token=f"token-{number}", Check=TTL)
+        await agent.put("agent/check/pass/service:web", token=f"token-{number}")

@@ -14,14 +14,21 @@ import itertools
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 import msgspec
 
 from waypost._protocol.wire import AgentEntries
 from waypost._server.agent.tunnels import Request
 from waypost._server.api.consul.agent import NODE_MAINTENANCE
-from waypost._server.api.consul.bodies import CheckForm, ServiceForm, decode, read_check, wanted
+from waypost._server.api.consul.bodies import (
+    CheckForm,
+    ServiceForm,
+    decode,
+    inline_checks,
+    read_check,
+    wanted,
+)
 from waypost._server.api.consul.names import qualified_id
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import CorruptData, Overloaded
@@ -33,6 +40,7 @@ _ENTRY_BYTES: Final = 512
 """The approximate memory that an entry uses in addition to its request."""
 
 Kind = Literal["service", "check", "maintenance", "status"]
+"""The kinds of requests, in the order in which they are repeated. Each needs the ones before it."""
 _KINDS_BY_PATH: Final[dict[str, Kind]] = {
     "service/deregister": "service",
     "service/maintenance": "maintenance",
@@ -70,6 +78,10 @@ class Entry(msgspec.Struct):
     def size(self) -> int:
         return _ENTRY_BYTES + len(self.request.body) + 2 * len(self.request.target)
 
+    def has_expired(self, listed: AgentEntries) -> bool:
+        """Return True if this status is older than its check's TTL, or the check is not listed."""
+        return time.monotonic() - self.arrived_s >= listed.ttls_ms.get(self.id, 0) / 1000
+
 
 class _Saved(msgspec.Struct):
     session: str
@@ -99,16 +111,17 @@ def entry_of(path: str, request: Request) -> Entry | None:
 
 def validate_checks(entry: Entry) -> None:
     """Raise ``ConsulError`` if the registry would reject a check in a registration."""
-    if not entry.is_removal and entry.kind in ("service", "check"):
-        for form in _check_forms(entry):
-            read_check(form, "check", "", "service/instance")
+    for _, form in _checks_of(entry):
+        read_check(form, "check", "", "service/instance")
 
 
-def _check_forms(entry: Entry) -> list[CheckForm]:
+def _checks_of(entry: Entry) -> list[tuple[str, CheckForm]]:
+    """Return the id and the definition of each check that an entry registers."""
+    if entry.is_removal or entry.kind not in ("service", "check"):
+        return []
     if entry.kind == "check":
-        return [decode(entry.request.body, CheckForm)]
-    form = decode(entry.request.body, ServiceForm)
-    return [each for each in (form.check, *form.checks) if each and not each.is_empty]
+        return [(entry.id, decode(entry.request.body, CheckForm))]
+    return inline_checks(entry.id, decode(entry.request.body, ServiceForm))
 
 
 class Journal:
@@ -121,6 +134,8 @@ class Journal:
         self._session = ""
         self._entries: dict[tuple[Kind, str, str], Entry] = {}
         self._events = itertools.count(1)
+        self._changed = 0
+        """The position of the latest confirmation that may have added a check."""
         self._is_saved = False
         self._saving = asyncio.Lock()
         if self._file is not None and self._file.exists():
@@ -140,30 +155,43 @@ class Journal:
         """Return a position that is after all confirmations so far."""
         return next(self._events)
 
+    def has_changed_since(self, mark: int) -> bool:
+        """Return True if a listing from position ``mark`` may lack a check."""
+        return self._changed > mark
+
     def require_room(self, entry: Entry) -> None:
-        """Raise ``Overloaded`` if the journal cannot take another entry."""
-        if entry.key not in self._entries and (
-            entry.size + sum(each.size for each in self._entries.values()) > BYTES_MAX
-        ):
+        """Raise ``Overloaded`` if the journal cannot take an entry."""
+        others = (each for each in self._entries.values() if each.key != entry.key)
+        if entry.size + sum(each.size for each in others) > BYTES_MAX:
             raise Overloaded(
                 f"This agent holds {BYTES_MAX} bytes of registrations. Deregister some services."
             )
 
     def add(self, entry: Entry) -> None:
         """Add a pending entry."""
-        before = self._entries.get(entry.key)
+        before = self._entries.pop(entry.key, None)
         if entry.kind == "check" and entry.is_removal:
             entry.is_inline = before is None or before.is_inline
-        # A service that is registered again keeps its position, because its checks need it.
-        if entry.kind != "service" or entry.is_removal:
-            self._entries.pop(entry.key, None)
         self._entries[entry.key] = entry
         self._is_saved &= entry.kind == "status"
 
     def confirm(self, entry: Entry) -> None:
-        """Record that the registry has applied an entry."""
+        """Record that the registry has applied an entry, and drop the entries that it replaces."""
         entry.is_pending, entry.confirmed = False, self.mark()
-        self._is_saved &= entry.kind == "status"
+        if entry.kind != "status":
+            self._changed, self._is_saved = entry.confirmed, False
+        if self._entries.get(entry.key) is not entry:
+            return  # A newer request arrived while this one was being sent.
+        check_ids = {check_id for check_id, _ in _checks_of(entry)}
+        for older in list(itertools.takewhile(lambda e: e is not entry, self._entries.values())):
+            # A client whose token is rotated sends the same request with each token.
+            is_repeated = (older.request.target, older.request.body) == (
+                entry.request.target,
+                entry.request.body,
+            )
+            is_undone = older.kind == "check" and older.is_removal and older.id in check_ids
+            if is_undone or (is_repeated and not older.is_pending):
+                self.drop(older)
 
     def drop(self, entry: Entry) -> None:
         if self._entries.get(entry.key) is entry:
@@ -173,6 +201,7 @@ class Journal:
     def pending(self) -> Iterator[Entry]:
         """Yield the pending entries in order, including those that are added meanwhile."""
         while batch := [each for each in self._entries.values() if each.is_pending]:
+            batch.sort(key=lambda each: get_args(Kind).index(each.kind))
             yield from (each for each in batch if self._entries.get(each.key) is each)
 
     def reconcile(self, session: str, listed: AgentEntries, mark: int) -> None:
@@ -182,17 +211,18 @@ class Journal:
             for entry in self._entries.values():
                 entry.is_pending = True
             return
-        instances, owners = set(listed.instances), set[str]()
-        for entry in list(self._entries.values()):
-            if entry.kind == "service" and not entry.is_removal:
-                owners.add(entry.request.token)
+        entries, instances = list(self._entries.values()), set(listed.instances)
+        owners = {e.request.token for e in entries if e.kind == "service" and not e.is_removal}
+        for entry in entries:
             if entry.is_pending or entry.confirmed > mark:
                 continue
             if entry.is_removal:
                 # Repeating an earlier registration would bring back a check that came with it.
                 is_needed = entry.is_inline and entry.request.token in owners
                 is_needed &= entry.id not in listed.ttls_ms
-            elif entry.kind in ("check", "status"):
+            elif entry.kind == "status":
+                is_needed = not entry.has_expired(listed)
+            elif entry.kind == "check":
                 is_needed = entry.id in listed.ttls_ms
             elif entry.id:
                 is_needed = bool({entry.id, qualified_id(entry.id, self._name)} & instances)

@@ -80,6 +80,8 @@ class AgentSession:
         self._checks = LocalChecks(self.report_soon)
         self._digest = b""
         self._listed = wire.AgentEntries([], {}, [])
+        self._listed_mark = 0
+        """The journal's position when ``_listed`` was last requested."""
         self._is_report_due = asyncio.Event()
         self._changed = asyncio.Event()
         self._replaying: asyncio.Task[None] | None = None
@@ -215,7 +217,7 @@ class AgentSession:
         if connection is not self._channel.connection:
             return  # The old node may not have the writes that were sent to the new one.
         state = wire.decode_agent_state(body)
-        self._digest, self.refusal = state.digest, None
+        self._digest, self._listed_mark, self.refusal = state.digest, mark, None
         if state.entries is not None:
             self._listed = state.entries
             self._checks.update(state.entries.probed)
@@ -241,14 +243,11 @@ class AgentSession:
 
     async def _repeat(self, entry: Entry) -> bool:
         """Send a pending request. Return False if it must be sent again after the next report."""
-        if entry.kind == "status":
-            ttl_ms = self._listed.ttls_ms.get(entry.id)
-            if ttl_ms is None and not entry.attempts:
-                entry.attempts = 1  # The next report lists a check that was just registered.
-                return False
-            if time.monotonic() - entry.arrived_s >= (ttl_ms or 0) / 1000:
-                self._journal.drop(entry)
-                return True
+        if entry.kind == "status" and entry.has_expired(self._listed):
+            if self._journal.has_changed_since(self._listed_mark):
+                return False  # The next report lists a check that was just registered.
+            self._journal.drop(entry)
+            return True
         if self.tunnels is None:
             return False
         try:

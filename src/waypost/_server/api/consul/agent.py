@@ -52,6 +52,7 @@ from waypost._server.api.consul.bodies import (
     CheckForm,
     ServiceForm,
     WantedService,
+    inline_checks,
     read_check,
     read_status,
     wanted,
@@ -450,8 +451,7 @@ async def register_service(call: Call) -> BufferedResponse:
     address = agent.address
     instance_id = agent.instance_id(want.service, want.service_id)
     instance = want.instance(instance_id, agent.node, address)
-    forms = [*([want.form.check] if want.form.check is not None else []), *want.form.checks]
-    forms = [form for form in forms if not form.is_empty]
+    forms = inline_checks(want.service_id, want.form)
     own = call.reads.catalog.checks.own((want.service, instance_id))
     known = {state.check.id: state for state in own}
     if call.is_remote and not (_named_node(call) or want.form.address or forms or known):
@@ -462,8 +462,9 @@ async def register_service(call: Call) -> BufferedResponse:
         )
     commands = [*_node_commands(agent, address), Register(instance)]
     given = set[str]()
-    for number, form in enumerate(forms, 1):
-        check = _check_of_service(call, agent, want, form, number, len(forms))
+    for check_id, form in forms:
+        name = form.name or f"Service '{want.name}' check"
+        check = _probed_check(call, agent, form, check_id, name)
         held = known.get(check.id)
         # A check id that the client chose may already belong to another service on the node, so
         # search the whole node for an existing check.
@@ -620,15 +621,6 @@ def _node_commands(agent: Agent, address: str) -> list[Command]:
         return []
     command = PutNode(NodeEntry(agent.node, address))
     return [command] if is_allowed(command) else []
-
-
-def _check_of_service(
-    call: Call, agent: Agent, want: WantedService, form: CheckForm, number: int, count: int
-) -> Check:
-    check_id = form.checkid or form.id
-    default = f"service:{want.service_id}" + (f":{number}" if count > 1 else "")
-    name = form.name or f"Service '{want.name}' check"
-    return _probed_check(call, agent, form, check_id or default, name)
 
 
 def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:

@@ -678,3 +678,13 @@ def _check_ports(form: ServiceForm) -> None:
             "Invalid service: Each entry in Ports needs a unique Name and a Port, and one entry "
             "must be marked as Default.",
         )
+
+
+def inline_checks(service_id: str, service: ServiceForm) -> list[tuple[str, CheckForm]]:
+    """Return the id and the definition of each check in a service's registration."""
+    forms = [form for form in (service.check, *service.checks) if form and not form.is_empty]
+    suffixes = [f":{n}" if len(forms) > 1 else "" for n in range(1, len(forms) + 1)]
+    return [
+        (form.checkid or form.id or f"service:{service_id}{suffix}", form)
+        for form, suffix in zip(forms, suffixes, strict=True)
+    ]
