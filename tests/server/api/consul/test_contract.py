@@ -380,6 +380,15 @@ async def test_agent_self_tells_the_datacenter_the_node_and_a_version(server: Mo
     assert (await server.request("/v1/agent/members")).json() == [shown["Member"]]
 
 
+async def test_agent_self_has_the_fields_that_nomad_detects_features_by(server: Mounted) -> None:
+    shown = (await server.request("/v1/agent/self")).json()
+
+    version, _revision = shown["Member"]["Tags"]["build"].split(":")
+    assert version == shown["Config"]["Version"]
+    assert shown["Member"]["Tags"]["segment"] == ""
+    assert shown["DebugConfig"] == {"ConnectEnabled": False, "GRPCPort": -1, "GRPCTLSPort": -1}
+
+
 async def test_catalog_register_takes_a_node_a_service_and_checks(server: Mounted) -> None:
     node_id = "40e4a748-2192-161a-0510-9bf59fe950b5"
     body = {

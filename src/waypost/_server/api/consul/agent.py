@@ -267,7 +267,8 @@ async def self_(call: Call) -> BufferedResponse:
     return call.plain(
         {
             "Config": config,
-            "DebugConfig": {},
+            # Nomad reads these to detect a service mesh. A port of -1 is disabled.
+            "DebugConfig": {"ConnectEnabled": False, "GRPCPort": -1, "GRPCTLSPort": -1},
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
             "Member": _member(
                 agent.node,
@@ -390,7 +391,7 @@ def _member(name: str, address: str, datacenter: str, role: str = "consul") -> d
         "Name": name,
         "Addr": host,
         "Port": port,
-        "Tags": {"role": role, "dc": datacenter},
+        "Tags": {"role": role, "dc": datacenter, "segment": "", "build": f"{CONSUL_VERSION}:"},
         "Status": _MEMBER_ALIVE,
         "ProtocolMin": 1,
         "ProtocolMax": 5,
