@@ -8,8 +8,11 @@ import fcntl
 import hashlib
 import os
 import shutil
+import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
+import pytest
 
 from tests.network_guard.plugin import allow_downloads
 
@@ -29,3 +32,17 @@ def cached(pins: Sequence[str], make: Callable[[Path], None]) -> Path:
                 make(half)
             half.rename(place)
     return place
+
+
+def from_conda(program: str, package: str) -> str:
+    """Return the path of a program. Install its conda-forge package if it is not on ``$PATH``."""
+    if found := shutil.which(program):
+        return found
+    if not shutil.which("micromamba"):
+        pytest.skip(f"needs {program}, or micromamba to install it")
+
+    def install(place: Path) -> None:
+        command = ["micromamba", "create", "-qy", "-p", place / "env", "-c", "conda-forge", package]
+        subprocess.run(command, check=True)
+
+    return str(cached([package], install) / "env/bin" / program)

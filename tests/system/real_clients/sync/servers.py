@@ -18,7 +18,7 @@ import httpx2
 import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
-from tests.system.real_clients.cached import cached
+from tests.system.real_clients.cached import cached, from_conda
 from tests.system.real_clients.program import Program, installed
 
 from waypost._cli.demo.ports import free_ports
@@ -35,19 +35,6 @@ class Provider(NamedTuple):
     version: str = "1"
     host: str = "192.0.2.1"
     """Kubernetes rejects loopback addresses. ``--check-allow`` blocks connections to this one."""
-
-
-def from_conda(program: str, package: str) -> str:
-    if found := shutil.which(program):
-        return found
-    if not shutil.which("micromamba"):
-        pytest.skip(f"needs {program}, or micromamba to install it")
-
-    def install(place: Path) -> None:
-        command = ["micromamba", "create", "-qy", "-p", place / "env", "-c", "conda-forge", package]
-        subprocess.run(command, check=True)
-
-    return str(cached([package], install) / "env/bin" / program)
 
 
 class Server:
