@@ -96,8 +96,6 @@ class Channel:
         self._connect_timeout_s = options.connect_timeout_s
         self._connection: Connection | None = None
         self._has_connected = False
-        self._refusal: Unauthenticated | None = None
-        """The error from the last connection attempt, if the node rejected the token."""
         self.refusal: Unavailable | None = None
         """The latest rejection of the connection string since the last successful connection."""
         self._is_closed = False
@@ -157,8 +155,8 @@ class Channel:
                 "A 'static:' address has no registry and only provides the listed instances. Add "
                 "NAME=HOST:PORT to $WAYPOST, or use the address of a registry."
             )
-        if self._refusal is not None:
-            return Unauthenticated(self._refusal.message)
+        if isinstance(self.refusal, Unauthenticated):
+            return Unauthenticated(self.refusal.message)
         return unreachable(self._failover.whys)
 
     async def elsewhere(self, than: Connection, *, able: bool = False) -> Connection:
@@ -235,7 +233,6 @@ class Channel:
                 connection = await open_connection(attempt.address, timeout_s, self.identity)
             except WaypostError as error:
                 self._failover.failed(attempt.address, str(error))
-                self._refusal = error if isinstance(error, Unauthenticated) else None
                 if isinstance(error, Unauthenticated | WrongRegistry):
                     self.refusal = error
                 log.debug("%s: %s", attempt.address, error)
@@ -333,7 +330,7 @@ class Channel:
         self._learn(connection)
         self._warn_of_end(connection.welcome.token_left_ms)
         self._has_connected = True
-        self._refusal = self.refusal = None
+        self.refusal = None
         log.info("Connected to the registry at %s.", connection.address)
         self._listener.connected(connection)
         self._notify_waiters()
