@@ -1,10 +1,16 @@
 """The node that holds a client's connection decides whether the client is alive."""
 
-from waypost._protocol.commands import Command, Expire, Suspect
+from unittest.mock import Mock
+
+import pytest
+
+from waypost._protocol.commands import Attach, Command, Expire, Suspect
+from waypost._server.catalog.leases import attach
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
 from waypost._server.registry.sessions.leases import OwnedSessions
+from waypost._server.registry.sessions.liveness import Liveness
 from waypost.model import Attachment
 
 S = 1_000_000_000
@@ -176,6 +182,30 @@ def test_after_an_outage_each_has_its_whole_lease_also_who_had_no_connection_lef
 
     world.sessions.tick(109 * S)
     assert [type(command) for command in world.proposed] == [Expire]
+
+
+@pytest.mark.parametrize(("is_cut_off", "left_s"), [(True, 9), (False, 2)])
+def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
+    is_cut_off: bool, left_s: int
+) -> None:
+    node = Mock(catalog=Catalog(), is_cut_off=True, now_ns=int, writes=Mock(leads=False))
+    node.name = "here"
+    attach(node.catalog, Attach("s", "here", 9_000, 2_000))
+    liveness, connection = Liveness(node), Connection()
+    held = liveness.sessions.attached(
+        "s", 1, ttl_ms=9_000, grace_ms=2_000, connection=connection, now_ns=0
+    )
+    liveness.tick(0)
+
+    node.is_cut_off = is_cut_off
+    liveness.disconnected(connection, "s", S)
+    node.is_cut_off = False
+    liveness.tick(S)
+
+    liveness.tick(left_s * S)
+    assert not held.is_expiring
+    liveness.tick((left_s + 1) * S)
+    assert held.is_expiring
 
 
 def test_an_expiry_that_was_not_committed_is_proposed_again() -> None:

@@ -363,6 +363,10 @@ class Node:
 
     # Liveness
 
+    def disconnected(self, connection: SessionConnection, session: str) -> None:
+        """Start the grace period of a session whose connection has broken."""
+        self._liveness.disconnected(connection, session, self.clock())
+
     def own_session(
         self,
         session: str,

@@ -245,7 +245,7 @@ class RequestHandler:
             task.cancel()
         has_moved = self._node.owned(self.session) is None
         if self.session and not is_node_leaving and not has_moved:
-            self._node.sessions.disconnected(self._connection, self.session, self._node.clock())
+            self._node.disconnected(self._connection, self.session)
 
     def reconsider(self) -> None:
         """Recheck the client's permissions, and close the connection if access has been revoked."""
@@ -681,7 +681,7 @@ class RequestHandler:
             )
             # The client disconnected during the request, so start the session's grace period.
             if connection.transport is None:
-                node.sessions.disconnected(connection, attach.session, node.clock())
+                node.disconnected(connection, attach.session)
         holds = self._registry.holdings(attach.session)
         connection.send(
             wire.OUTCOMES, request_id, wire.encode(wire.Attached(revision, outcomes, holds))

@@ -24,7 +24,7 @@ from waypost._protocol.commands import (
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
-from waypost._server.registry.sessions.leases import OwnedSessions
+from waypost._server.registry.sessions.leases import OwnedSessions, SessionConnection
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
@@ -117,6 +117,12 @@ class Liveness:
         for record, by in applied.superseded:
             self.sessions.superseded(record, by)
 
+    def disconnected(self, connection: SessionConnection, session: str, now_ns: int) -> None:
+        """Start the grace period of a session whose connection has broken."""
+        # Otherwise the next tick would blame the outage, and replace the grace period with a lease.
+        self._end_outage(now_ns)
+        self.sessions.disconnected(connection, session, now_ns)
+
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease by the time for which the event loop was blocked.
 
@@ -137,10 +143,7 @@ class Liveness:
             self._was_cut_off = True
             self._move_clients(now_ns)
             return
-        if self._was_cut_off:
-            self._was_cut_off = False
-            self.sessions.renew_all(catalog.sessions.find, now_ns)
-            self._lost_nodes.begin(now_ns)
+        self._end_outage(now_ns)
         self._moved_ns = 0
         self.sessions.tick(now_ns)
         if writes.leads:
@@ -153,6 +156,13 @@ class Liveness:
         reports = self.pause.take_reports()
         for start in range(0, len(reports), REPORTS_PER_WRITE):
             self._offer([*reports[start : start + REPORTS_PER_WRITE]])
+
+    def _end_outage(self, now_ns: int) -> None:
+        """Restart all leases if the node has regained its quorum since the last call."""
+        if self._was_cut_off and not self._node.is_cut_off:
+            self._was_cut_off = False
+            self.sessions.renew_all(self._node.catalog.sessions.find, now_ns)
+            self._lost_nodes.begin(now_ns)
 
     def _expire_credentials(self, now_ns: int) -> None:
         catalog, clock = self._node.catalog, self._node.writes.cluster_clock
