@@ -8,6 +8,7 @@ import contextlib
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from importlib import import_module
+from itertools import starmap
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,6 +20,7 @@ from tests.system.contract.engines import Engine
 from waypost._cli.demo.ports import free_ports
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
+from waypost._protocol.commands import Command, Deregister
 from waypost._protocol.wire import NodeStatus, Resolve
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
@@ -210,6 +212,13 @@ class Cluster:
         await self.led()
         for name in self.names:
             await self.up[name].node.barrier()
+
+    async def clear(self) -> None:
+        """Remove the instances of earlier tests, whose abandoned leases would pause eviction."""
+        name = self.names[0]
+        if commands := list[Command](starmap(Deregister, await self.state(name))):
+            await self.up[name].registry.write(commands)
+        await until(lambda: not any(self.status(each).eviction_paused for each in self.names))
 
     def _is_led(self) -> bool:
         nodes = [each.node for each in self.up.values()]

@@ -4,7 +4,7 @@ import itertools
 from collections.abc import Iterator
 
 import pytest
-from tests.system.contract.clusters import Cluster, until
+from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import ENGINES, Engine, params
 
 from waypost._consensus.core.settings import Settings
@@ -35,6 +35,7 @@ def knocked(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 @pytest.fixture
 def cluster(steady: Cluster) -> Iterator[Cluster]:
     """A registry in which all nodes stay up."""
+    steady.run(steady.clear())
     yield steady
     assert steady.failures == []
 
@@ -43,6 +44,7 @@ def cluster(steady: Cluster) -> Iterator[Cluster]:
 def rough(knocked: Cluster) -> Iterator[Cluster]:
     """A registry to be broken: it is whole when a test begins."""
     knocked.run(knocked.heal())
+    knocked.run(knocked.clear())
     yield knocked
     assert knocked.failures == []
 
@@ -62,9 +64,5 @@ def service() -> str:
 def _opened(engine: Engine, paths: pytest.TempPathFactory, settings: Settings) -> Iterator[Cluster]:
     cluster = Cluster(engine, paths.mktemp(str(engine)), settings)
     cluster.run(cluster.start())
-    # In its first tick with a quorum, a node gives every session a full lease, even a session whose
-    # connection has just broken.
-    nodes = [each.node for each in cluster.up.values()]
-    cluster.run(until(lambda: not any(node._liveness._was_cut_off for node in nodes)))
     yield cluster
     cluster.close()

@@ -9,6 +9,7 @@ from tests.system.contract.engines import KEEPING, OUTLIVING, on
 from tests.system.contract.telling import following
 
 from waypost._protocol import wire
+from waypost.model import Instance
 
 TTL_MS = 1_000
 GRACE_MS = 200
@@ -223,9 +224,10 @@ async def test_leases_that_fall_silent_together_on_different_nodes_stay_usable(
     cluster: Cluster, service: str
 ) -> None:
     async def register(number: int) -> None:
-        body = {"host": "127.0.0.1", "port": 1 + number, "ttl": 1.5}
-        async with cluster.http(cluster.names[number % len(cluster.names)]) as http:
-            await http.put(f"/services/{service}/instances/o{number}", json=body)
+        # Connecting over HTTP could take so long that the leases would not start together.
+        registry = cluster.up[cluster.names[number % len(cluster.names)]].registry
+        instance = Instance(service, f"o{number}", "127.0.0.1", 1 + number)
+        await registry.register(instance, ttl_ms=1_500)
 
     def is_paused_for(count: int) -> bool:
         return {cluster.status(name).eviction_paused for name in cluster.names} == {count}
