@@ -2,6 +2,7 @@
 
 import socket
 import time
+from itertools import chain
 
 from tests.system.deploy.failures import Lab, restart, set_clock, until, with_fake_clocks
 from tests.system.processes.cluster import NodeProcess
@@ -36,7 +37,9 @@ def test_token_expires_in_real_time(lab: Lab) -> None:
         with socket.create_connection((host, int(port))) as client:
             hello = wire.encode(wire.Hello(wire.PROTOCOL_VERSION, token=token))
             client.sendall(encode_frame(wire.HELLO, 1, hello))
-            ((kind, _, body),) = FrameReader(1 << 16).feed(client.recv(1 << 16))
+            # Other frames can follow the response to the hello within the same chunk.
+            chunks = iter(lambda: client.recv(1 << 16), b"")
+            kind, _, body = next(chain.from_iterable(map(FrameReader(1 << 16).feed, chunks)))
         return wire.decode_welcome(body).token_left_ms / 1000 if kind == wire.WELCOME else 0
 
     def require_left(lifetime_s: float) -> None:
