@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import ConsoleMessage, Page, expect, sync_playwright
 
 from tests.system.real_clients.cached import cached
 
@@ -39,11 +39,17 @@ def chromium() -> Iterator[Page]:
         errors: list[object] = []
         page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
         page.on(
-            "console",
-            lambda line: line.type == "error" and errors.append((line.text, line.location)),
+            "console", lambda line: _is_fault(line) and errors.append((line.text, line.location))
         )
         yield page
         assert not errors, errors
+
+
+def _is_fault(line: ConsoleMessage) -> bool:
+    # An instance can be removed before the request for its checks arrives. The console handles the
+    # 404, but Chromium logs every one.
+    is_removed = "status of 404" in line.text and line.location["url"].endswith("/checks")
+    return line.type == "error" and not is_removed
 
 
 @contextmanager

@@ -128,6 +128,12 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
             page.keyboard.press(key)
         expect(page.locator("td pre")).to_have_text("v")
 
+        # The instance is removed between the two requests of its page.
+        registry.register("team/orders", id="o-2", port=2)
+        page.route("**/o-2/checks", lambda route: route.fulfill(status=404))
+        page.goto(f"{origin}/below/#/instance?service=team/orders&id=o-2")
+        expect(page.locator("main")).to_contain_text("This instance is not currently registered")
+
 
 def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Path) -> None:
     cluster = ClusterProcesses(tmp_path)

@@ -18,10 +18,10 @@ export async function show({ service, id, before }) {
   const instance = found.instances.find((each) => each.id === id);
   const heading = h("h1", serviceLink(service), ` / ${id}`);
   const history = card(t("History", "历史"), changes);
-  if (!instance)
-    return [heading, h("p.verdict", t("This instance is not currently registered.", "该实例当前未注册。")), history];
   const path = `services/${inPath(service)}/instances/${encodeURIComponent(id)}`;
-  const { checks } = await get(`${path}/checks`);
+  const checks = instance && (await checksOf(path));
+  if (!checks)
+    return [heading, h("p.verdict", t("This instance is not currently registered.", "该实例当前未注册。")), history];
   const checkTable = table(
     [t("Check", "检查项"), t("Last output", "最近一次结果")],
     checks.map((each) => [
@@ -44,6 +44,16 @@ export async function show({ service, id, before }) {
       history,
     ),
   ];
+}
+
+/** Returns the health checks of an instance, or null if it was removed after it was listed. */
+async function checksOf(path) {
+  try {
+    return (await get(`${path}/checks`)).checks;
+  } catch (error) {
+    if (error.status === 404) return null;
+    throw error;
+  }
 }
 
 function details(instance) {
