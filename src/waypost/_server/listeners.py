@@ -33,6 +33,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("waypost.server")
 
+_FIRST_SEGMENTS: Final = {
+    "agents": ("v0", "v0.1", "search", "explore", "agents", "mcp", "a2a"),
+    "consul": ("v1",),
+    "eureka": ("eureka",),
+    "nacos": ("nacos",),
+    "prometheus": ("prometheus",),
+}
+"""The paths that respond with 501 while their API is disabled.
+
+``.well-known`` is omitted, because 404 is the standard way to publish no catalog there.
+"""
 _HTTP_MODULES: Final = (
     "http_server.server",
     "rest.app",
@@ -318,17 +329,11 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     from waypost._server.api.http_server.disabled import DisabledApi
 
     config, registry = context.config, context.registry
-    apis: dict[str, AnyApi] = {
-        "v1": DisabledApi(
-            registry.unfiltered,
-            "The Consul API is disabled. Start the node without '--without consul'.",
-        ),
-        "nacos": DisabledApi(
-            registry.unfiltered,
-            "The Nacos API is disabled. Install waypost[nacos], and start the node without "
-            "'--without nacos'.",
-        ),
-    }
+    apis: dict[str, AnyApi] = {}
+    for name, segments in _FIRST_SEGMENTS.items():
+        install = "Install waypost[nacos], and start" if name == "nacos" else "Start"
+        message = f"The {name} API is disabled. {install} the node without '--without {name}'."
+        apis |= dict.fromkeys(segments, DisabledApi(registry.unfiltered, message))
     if _is_enabled(config, "agents"):
         from waypost._server.api.agents.mount import agents_apis
 

@@ -256,8 +256,18 @@ async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenar
 
 async def test_the_api_can_be_closed() -> None:
     async with mounted(without=["agents"]) as server:
-        for path in ("/v0.1/servers", "/.well-known/ard.json", "/agents"):
-            await server.request(path, 404)
+        for path in ("/v0.1/servers/com.example/clock", "/agents", "/a2a/planner"):
+            await server.request(path, 501)
+        await server.request("/.well-known/ard.json", 404)
+
+
+async def test_unsupported_requests_do_not_look_like_empty_results() -> None:
+    async with mounted() as server:
+        await server.request("/v0.1/auth/github-at", 501, method="POST")
+        await server.request("/v0.1/servers/com.example%2Fclock/status", 501, method="PATCH")
+        await server.request("/v0/servers/a/b/versions/1/status", 501, method="PATCH")
+        await server.request("/v0.1/servers/clock", 404)
+        await server.request("/agents?filter=version>1.0", 400)
 
 
 @pytest.mark.parametrize("title", ["", "x" * 150])
@@ -349,6 +359,13 @@ async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scene) -> None:
 
     card = await scenario.get("/a2a/old/.well-known/agent-card.json")
     assert card["url"] == card["supportedInterfaces"][0]["url"] == f"{replica.origin}/rpc"
+
+
+async def test_agent_with_only_grpc_is_not_listed(scenario: Scene) -> None:
+    interfaces = [{"url": "planner:50051", "protocolBinding": "GRPC"}]
+    await scenario.add("planner", body={"a2a": AGENT | {"supportedInterfaces": interfaces}})
+
+    await scenario.request("/a2a/planner/.well-known/agent-card.json", 404)
 
 
 async def test_large_server_json_is_listed_in_full(scenario: Scene) -> None:

@@ -168,8 +168,7 @@ def test_a_name_without_the_type_is_no_data(api: DnsApi, name: str, kind: str) -
         "x.node.waypost",
         "0a00000.addr.waypost",
         "0a0000zz.addr.waypost",
-        "q.query.consul",
-        "web.connect.consul",
+        "query.consul",
     ],
 )
 def test_a_name_that_is_not_there_says_so_with_the_zone_s_soa(api: DnsApi, name: str) -> None:
@@ -178,6 +177,14 @@ def test_a_name_that_is_not_there_says_so_with_the_zone_s_soa(api: DnsApi, name:
     assert (code(reply), reply.header.aa) == ("NXDOMAIN", 1)
     assert str(reply.auth[0].rname) == name.rsplit(".", 1)[1] + "."
     assert reply.auth[0].rdata.times[0] == api.known.revision
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["q.query", "_q._tcp.query", "web.connect.dc1", "web.virtual", "web.service.east.peer"],
+)
+def test_unsupported_consul_lookup_is_refused(api: DnsApi, name: str) -> None:
+    assert code(api.query(f"{name}.consul")) == "REFUSED"
 
 
 @pytest.mark.parametrize("name", ["example.org", ".", "waypost.example", "1.0.0.10.in-addr.arpa"])

@@ -5,11 +5,13 @@ import random
 import xml.etree.ElementTree as ElementTree
 from typing import Any
 
+import httpx2
 import pytest
-from tests.server.api.mounted import Mounted
+from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol.commands import Attach, DropCheck, PutCheck, Register
 from waypost._protocol.health_checks import Check
+from waypost._server.api.eureka.app import EurekaApi
 from waypost.model import Instance
 
 JSON = {"accept": "application/json"}
@@ -199,10 +201,20 @@ async def test_unknown_resource_gets_404_with_a_message(server: Mounted) -> None
         ("PUT", "apps/ORDERS/x/metadata?k=v"),
         ("GET", "nothing"),
         ("GET", ""),
-        ("POST", "peerreplication/batch/"),
     ):
         response = await server.request(f"/eureka/{path}", 404, method=method)
         assert response.text.strip()
+
+
+async def test_unsupported_resource_gets_501(server: Mounted) -> None:
+    await server.request("/eureka/peerreplication/batch/", 501, method="POST")
+    await server.request("/eureka/v2/asg/orders/status?value=DISABLED", 501, method="PUT")
+    await server.request("/eureka/status", 501)
+
+
+async def test_disabled_api_does_not_look_like_a_missing_application() -> None:
+    async with mounted(without={"eureka"}) as server:
+        assert "--without eureka" in (await server.request("/eureka/apps/ORDERS", 501)).text
 
 
 async def test_a_heartbeat_keeps_the_lease_and_says_when_to_register_again(
@@ -698,3 +710,15 @@ async def test_older_registration_does_not_replace_a_newer_one(server: Mounted) 
 
     await register(server, lastDirtyTimestamp="2000", status="DOWN")
     assert (await shown(server))["status"] == "DOWN"
+
+
+async def test_newest_of_concurrent_registrations_wins(server: Mounted) -> None:
+    api = EurekaApi(server.registry, server.registry.unfiltered)
+    # Without sockets, both requests reach the handler before either is written.
+    async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api)) as http:
+        bodies = [posted(lastDirtyTimestamp=dirty) for dirty in ("2000", "1000")]
+        url = "http://localhost/eureka/apps/ORDERS"
+        responses = await asyncio.gather(*(http.post(url, content=body) for body in bodies))
+
+    assert [each.status_code for each in responses] == [204, 204]
+    assert (await shown(server))["lastDirtyTimestamp"] == "2000"

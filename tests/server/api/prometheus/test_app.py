@@ -136,5 +136,5 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
 
 async def test_a_api_that_is_left_out_answers_nothing() -> None:
     async with mounted(without=("prometheus",)) as world:
-        response = await world.request("/prometheus/sd", 404)
-        assert response.headers["content-type"] == "application/problem+json"
+        response = await world.request("/prometheus/sd", 501)
+        assert "--without prometheus" in response.text

@@ -164,12 +164,12 @@ def test_a_wildcard_follows_the_services_that_come_and_go(protocol: Protocol) ->
 
 
 @BOTH
-def test_a_wildcard_for_listeners_gets_an_answer_and_none_of_ours(protocol: Protocol) -> None:
+def test_wildcard_for_listeners_gets_no_empty_response(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
 
     client.request(LDS)
 
-    assert client.settle() == [(LDS, [], [])]
+    assert client.settle() == []
 
 
 @BOTH

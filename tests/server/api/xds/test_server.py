@@ -21,7 +21,7 @@ from tests.server.api.xds.records import record
 
 from waypost._server.api.xds import streams
 from waypost._server.api.xds.messages import decode_delta, decode_sotw
-from waypost._server.api.xds.resources import CDS, EDS, ResourceCache
+from waypost._server.api.xds.resources import CDS, EDS, LDS, ResourceCache
 from waypost._server.api.xds.server import SERVICE, XdsServer, _StreamHandler
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import NAMES_MAX
@@ -192,6 +192,19 @@ def test_a_refusal_is_counted_each_time_and_told_once(
         "Client 'c1 picky' rejected the ClusterLoadAssignment update for orders and keeps its "
         "previous configuration: no such locality"
     )
+
+
+def test_unsupported_request_is_logged_once_and_keeps_the_stream_open(
+    stream: Stream, caplog: pytest.LogCaptureFixture
+) -> None:
+    for kind in (LDS, LDS, "type.googleapis.com/envoy.service.runtime.v3.Runtime"):
+        stream.request(kind)
+    stream.request(EDS, "orders")
+
+    assert stream.receive().type_url == EDS
+    listeners, runtime = [r.getMessage() for r in caplog.records if r.name == "waypost.api.xds"]
+    assert "no response to its request for 'Listener'" in listeners
+    assert "'Runtime'" in runtime
 
 
 def test_a_host_name_is_told_once_and_left_out(

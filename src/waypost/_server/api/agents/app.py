@@ -60,7 +60,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
     ) -> AsgiResponse:
         return await route.handler(self, request, **parameters)
 
-    def unknown_route(self, path: str) -> UnknownRoute:
+    def unknown_route(self, path: str) -> WaypostError:
         served = ", ".join(self.router.resources)
         return UnknownRoute(
             f"The path {path[:200]!r} does not exist. These paths are available: {served}"

@@ -34,7 +34,7 @@ _WEIGHTS: Final = {
     "tags": 80,
     "description": 70,
 }
-_TERM: Final = re.compile(r"""\s*([\w.]+)\s*(?:>=|[=:>])\s*('[^']*'|"[^"]*"|\S+)\s*(?:AND\b|$)""")
+_TERM: Final = re.compile(r"""\s*([\w.]+)\s*(>=|[=:>])\s*('[^']*'|"[^"]*"|\S+)\s*(?:AND\b|$)""")
 _TIMES: Final = {"createdAfter": "metadata.createdAt", "updatedAfter": "updatedAt"}
 _FIELDS: Final = (*_WEIGHTS, *_TIMES, "type", "version", "publisher", "publisherId", "metadata")
 
@@ -80,7 +80,7 @@ def read_filter(text: str) -> Callable[[Card], bool]:
                 "updatedAfter > '2026-01-31'\".",
                 field="filter",
             )
-        terms.append(_term(found[1], found[2].strip("'\"")))
+        terms.append(_term(found[1], found[2], found[3].strip("'\"")))
         text = text[found.end() :]
     if len(terms) > _TERMS_MAX:
         raise Invalid(
@@ -89,12 +89,17 @@ def read_filter(text: str) -> Callable[[Card], bool]:
     return lambda entry: all(term(entry) for term in terms)
 
 
-def _term(field: str, value: str) -> Callable[[Card], bool]:
+def _term(field: str, operator: str, value: str) -> Callable[[Card], bool]:
     if field.partition(".")[0] not in _FIELDS:
         raise Invalid(f"Invalid filter field. {none_of(field, _FIELDS)}", field="filter")
     if field in _TIMES:
         after_ms = read_time_ms("filter", value)
         return lambda entry: read_time_ms("", values_at(entry, _TIMES[field])[0]) > after_ms
+    if operator.startswith(">"):
+        raise Invalid(
+            f"Only createdAfter and updatedAfter support {operator!r}. Use '=' instead.",
+            field="filter",
+        )
     if field == "displayName":
         return lambda entry: value.lower() in entry[field].lower()
     wanted = {each.strip() for each in value.split(",")}

@@ -6,6 +6,7 @@ ignored, because the API may add parameters without changing its version.
 Source: ``docs/reference/api`` in github.com/modelcontextprotocol/registry.
 """
 
+import re
 from typing import Final
 
 import msgspec
@@ -15,7 +16,6 @@ from waypost._server.api.agents.app import (
     DirectoryApi,
     cursor_at,
     document,
-    json_response,
     page_size,
     position_of,
     read_time_ms,
@@ -24,17 +24,24 @@ from waypost._server.api.agents.cards import Card, server_json
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.listings import AgentReplica, Listing
 from waypost._server.api.http_server.app import AsgiResponse, Handler
-from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.views.interface import ReadView
+from waypost.errors import WaypostError
 
 NAME_PATTERN: Final = "[^/]++/[^/]++"
 """The route pattern for a server name.
 
 A server name contains exactly one slash, which clients may percent-encode.
 """
+_UNSUPPORTED: Final = re.compile(r"/[^/]+/(auth/.*|validate|servers/.*/status)")
+"""The paths with which publishers log in, validate a server and change its status."""
+_READ_ONLY: Final = (
+    "This registry only lists running servers and does not support publishing. Register the "
+    "server with mcp= or --mcp instead."
+)
 
 
 class _ServerVersion(msgspec.Struct, frozen=True):
@@ -142,11 +149,12 @@ class McpRegistryApi(DirectoryApi):
         return found
 
     async def _refuse(self, _request: Request, **_: str) -> AsgiResponse:
-        message = (
-            "This registry only lists running servers and does not support publishing. Register "
-            "the server with mcp= or --mcp instead."
-        )
-        return json_response({"error": message}, 501)
+        raise NotSupported(_READ_ONLY)
+
+    def unknown_route(self, path: str) -> WaypostError:
+        if _UNSUPPORTED.fullmatch(path):
+            return NotSupported(_READ_ONLY)
+        return super().unknown_route(path)
 
 
 def _includes_deleted(request: Request) -> bool:

@@ -37,6 +37,8 @@ Building an answer requires parsing the host of every instance, so the cache mus
 for a big catalog.
 """
 _KINDS: Final = (b"service", b"node", b"addr")
+_UNSUPPORTED_KINDS: Final = frozenset(b"query connect virtual ingress ns ap peer sg".split())
+"""Consul's labels for prepared queries, the service mesh, namespaces, partitions and peers."""
 _PLAIN_PROTOCOLS: Final = ("tcp", "udp")
 _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
@@ -109,6 +111,10 @@ class Nothing(msgspec.Struct, frozen=True, gc=False):
     """A name in the registry's domains that cannot exist, regardless of the catalog."""
 
 
+class Unsupported(msgspec.Struct, frozen=True, gc=False):
+    """A kind of lookup that Consul supports and Waypost does not."""
+
+
 class Reverse(msgspec.Struct, frozen=True, gc=False):
     """A reverse lookup of an IP address."""
 
@@ -120,7 +126,16 @@ class ForeignName(msgspec.Struct, frozen=True, gc=False):
 
 
 Meaning = (
-    OfService | OfNode | OfAddress | OfServer | Apex | Branch | Nothing | Reverse | ForeignName
+    OfService
+    | OfNode
+    | OfAddress
+    | OfServer
+    | Apex
+    | Branch
+    | Nothing
+    | Unsupported
+    | Reverse
+    | ForeignName
 )
 
 
@@ -170,7 +185,7 @@ class Names:
         if isinstance(meaning, OfNode) and not is_here:
             # Nodes at other sites cannot be looked up, because only services are replicated between
             # sites.
-            return Nothing()
+            return Unsupported()
         if not isinstance(meaning, OfService):
             return meaning
         candidates = (
@@ -205,6 +220,8 @@ def _ours(parts: Labels, datacenter: bytes) -> Meaning:
         parts = parts[:-1]
     if not parts:
         return Branch()
+    if len(parts) > 1 and parts[-1] in _UNSUPPORTED_KINDS:
+        return Unsupported()
     if parts[-1] not in _KINDS:
         return _service(parts) if _is_rfc_2782(parts) else Nothing()
     kind, parts = parts[-1], parts[:-1]

@@ -52,6 +52,7 @@ from waypost._server.api.dns.names import (
     OfServer,
     OfService,
     Reverse,
+    Unsupported,
     hex_label,
     read_host,
 )
@@ -245,6 +246,9 @@ class Zone:
                 return self._negative(question, NOERROR)
             case Reverse(address):
                 return self._reverse(question, address)
+            case Unsupported():
+                # NXDOMAIN would mean that the service has no instances.
+                return ZoneAnswer(REFUSED, is_ours=False)
             case Nothing() | ForeignName():
                 return self._negative(question, NXDOMAIN)
 

@@ -11,12 +11,14 @@ latest revision of the catalog, so that it cannot undo an acknowledged override.
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
+import asyncio
 import contextlib
 import re
 import zlib
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, unquote
+from weakref import WeakValueDictionary
 
 import msgspec
 from starlette.requests import Request
@@ -35,7 +37,7 @@ from waypost._server.api.eureka.catalog_view import (
 )
 from waypost._server.api.eureka.xml import parse
 from waypost._server.api.http_server.app import AsgiResponse, ChunkedResponse, Handler, HttpApi
-from waypost._server.api.http_server.errors import BodyTooLarge, UnknownRoute
+from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_body
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.catalog.tables.overrides import WHY_OPERATOR
@@ -59,7 +61,7 @@ from waypost._server.registry.auth.principals import require
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import Health, InstanceId, ServiceName
+from waypost.model import Health, Instance, InstanceId, InstanceKey, ServiceName
 from waypost.model._limits import EUREKA_BODY_BYTES_MAX
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
@@ -102,6 +104,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads)
         self.registry = registry
         self._view = CatalogView(self.reads) if view is None else view
+        self._registering = WeakValueDictionary[InstanceKey, asyncio.Lock]()
+        """A lock for each instance whose registration is in progress on this node."""
 
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
         """Return a copy of the API that only exposes the data visible through ``reads``.
@@ -111,7 +115,9 @@ class EurekaApi(HttpApi[Route[Handler]]):
         cache is safe.
         """
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
-        return EurekaApi(self.registry, reads, view)
+        filtered = EurekaApi(self.registry, reads, view)
+        filtered._registering = self._registering
+        return filtered
 
     def path_of(self, scope: Scope) -> str:
         """Return the path relative to ``/eureka`` or ``/eureka/v2``, without a trailing slash.
@@ -134,10 +140,16 @@ class EurekaApi(HttpApi[Route[Handler]]):
         decoded = {name: unquote(value) for name, value in parameters.items()}
         return await super().call(route, request, decoded)
 
-    def unknown_route(self, path: str) -> UnknownRoute:
+    def unknown_route(self, path: str) -> UnknownRoute | NotSupported:
         """Return an error that lists the supported paths."""
-        if path.partition("/")[0] == "peerreplication":
-            return UnknownRoute(
+        first = path.partition("/")[0]
+        if first in ("asg", "status", "lastn", "serverinfo"):
+            return NotSupported(
+                f"Waypost does not support the Eureka resource {first!r}. See "
+                "docs/apis/eureka.md for the supported features."
+            )
+        if first == "peerreplication":
+            return NotSupported(
                 "Waypost does not support replication with Eureka servers. Point the clients at "
                 "any of the Waypost nodes, which replicate among themselves."
             )
@@ -195,12 +207,19 @@ class EurekaApi(HttpApi[Route[Handler]]):
             )
         instance = instance_of(info)
         await self.reads.make_fresh(_LATEST)
+        # The lock does not order registrations at different nodes. If the older one wins there, the
+        # client's next heartbeat has a newer timestamp, and makes the client register again.
+        async with self._registering.setdefault((instance.service, instance.id), asyncio.Lock()):
+            await self._store_unless_older(instance, info)
+        return Response(status_code=204)
+
+    async def _store_unless_older(self, instance: Instance, info: InstanceInfo) -> None:
         held = (self.reads.catalog.service(instance.service) or {}).get(instance.id)
         if held is not None and 0 < info.dirty_ms < dirty_ms_of(held):
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
             with contextlib.suppress(UnknownService, UnknownInstance, UnknownSession):
                 await self.registry.renew(instance.service, instance.id)
-                return Response(status_code=204)
+                return
         before = self._declared(instance.service, instance.id)
         # The catalog maintains an operator's flag. A copy in the registration would outlive it.
         override = "UNKNOWN" if before[1] == WHY_OPERATOR else override_of(*before)
@@ -212,7 +231,6 @@ class EurekaApi(HttpApi[Route[Handler]]):
             # an operator, this drain ends when the instance registers with another status.
             await self.registry.set_health(instance.service, instance.id, health, why)
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
-        return Response(status_code=204)
 
     async def _renew(self, request: Request, app: str, instance: str) -> AsgiResponse:
         try:

@@ -36,6 +36,15 @@ class UnknownRoute(Invalid):
     code = "not-found"
 
 
+class NotSupported(WaypostError):
+    """The request needs a feature or an API that this node does not provide.
+
+    The status is not 404, which clients would read as "the data does not exist".
+    """
+
+    code = "not-supported"
+
+
 class WrongMethod(Invalid):
     """The path exists but does not support the request method."""
 
@@ -104,6 +113,7 @@ STATUSES: Final[dict[type[WaypostError], int]] = {
     UrlTooLong: 414,
     HeadTooLarge: 431,
     Invalid: 400,
+    NotSupported: 501,
     TimedOut: 504,
     Unavailable: 503,
     WaypostError: 500,

@@ -305,7 +305,7 @@ class _StreamHandler:
             if request.version:
                 await self._server.make_fresh(request.version)
             await pause(Priority.INPUT)
-            refusal = stream.receive(request)
+            kind, refusal = request.kind, stream.receive(request)
         else:
             delta, client = decode_delta(data)
             # The client's cached resources may be newer than this node's data, so catch up with the
@@ -313,12 +313,14 @@ class _StreamHandler:
             if delta.initial:
                 await self._server.make_certain()
             await pause(Priority.INPUT)
-            refusal = stream.receive(delta)
+            kind, refusal = delta.kind, stream.receive(delta)
         self._client_info.hold_more(WATCHED, stream.size - self._size)
         self._size = stream.size
         self._client = self._client or client
         if refusal is not None:
             self._server.streams.refusal(refusal, self._client)
+        if stream.ignores(kind):
+            self._server.streams.warn_ignored(kind, self._client)
 
     async def _write(self) -> None:
         encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta

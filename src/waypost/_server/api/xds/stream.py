@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from waypost._server.api.xds.names import name_of, service_of
-from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, Kind, Resource
+from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, Kind, Resource
 from waypost.errors import Invalid, Overloaded
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
@@ -227,6 +227,11 @@ class Subscription(Generic[_Sent]):
         """
         return self.wildcard and self.kind == CDS
 
+    @property
+    def is_unsupported(self) -> bool:
+        """True if the client only requests all listeners, as Envoy does."""
+        return self.wildcard and self.kind == LDS and not self.names
+
     def _list_all(self, source: Source) -> None:
         if self.lists_all:
             self._unlisted = iter(source.names())
@@ -310,6 +315,10 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         """The approximate number of bytes that the stream's subscriptions use."""
         return sum(subscription.total_size for subscription in self._subscriptions.values())
 
+    def ignores(self, kind: Kind) -> bool:
+        """Return True if the client's request for this type is unsupported and gets no response."""
+        return kind not in self._subscriptions or self._subscriptions[kind].is_unsupported
+
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark changed services as dirty. Return True if this stream is affected."""
         touched = [subscription.touch(services) for subscription in self._subscriptions.values()]
@@ -331,6 +340,9 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
             if subscription is not None and subscription.outstanding is None:
+                if subscription.is_unsupported:
+                    # An empty response would make Envoy delete its listeners without a warning.
+                    subscription.owes = False
                 subscription.outstanding = self._compose(subscription)
                 if not subscription.end_step() or subscription.outstanding is not None:
                     return subscription.outstanding

@@ -122,10 +122,8 @@ class XdsStreams:
         error.
         """
         self.refused += 1
-        key = (refusal.kind, refusal.why)
-        if key in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
+        if not self._is_news(refusal.kind, refusal.why):
             return
-        self._refusals.add(key)
         names = refusal.names
         more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
         log.warning(
@@ -133,6 +131,22 @@ class XdsStreams:
             client, short(refusal.kind), ", ".join(names[:_NAMES_SHOWN]) or "nothing", more,
             refusal.why,
         )  # fmt: skip
+
+    def warn_ignored(self, kind: Kind, client: str) -> None:
+        """Log an unsupported request once per type, because xDS cannot report it to the client."""
+        name = short(kind)[:80]
+        if self._is_news(name, "unsupported"):
+            log.warning(
+                "Client %r gets no response to its request for %r resources, which Waypost does "
+                "not provide. Configure them statically or on another server.",
+                client, name,
+            )  # fmt: skip
+
+    def _is_news(self, kind: Kind, why: str) -> bool:
+        if (kind, why) in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
+            return False
+        self._refusals.add((kind, why))
+        return True
 
     def wake_all(self) -> None:
         """Wake every stream, so that each one rechecks its client's permissions."""
