@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from tests.docs.runner import ROOT
 
 PAGE = ROOT / "docs/apis/README.md"
@@ -22,3 +23,22 @@ def test_every_client_has_a_test_for_each_column() -> None:
     for client, lifecycle, loss in rows[2:]:
         assert "::test_" in lifecycle, client
         assert "::test_" in loss or loss.strip().startswith("the same"), client
+
+
+@pytest.mark.parametrize("api", ["agents", "dns", "eureka", "nacos", "prometheus", "xds"])
+def test_api_has_one_compatibility_table(api: str) -> None:
+    _, section = (PAGE.parent / f"{api}.md").read_text().split("\n## Compatibility\n")
+    rows = [line.split("|") for line in section.split("\n## ")[0].splitlines() if line[:1] == "|"]
+
+    assert section.startswith("\nTested with ")
+    assert {row[2].strip() for row in rows[2:]} == {"Supported", "Different", "Refused"}
+
+
+@pytest.mark.parametrize("api", ["agents", "eureka", "xds"])
+def test_page_names_the_client_versions_that_the_tests_install(api: str) -> None:
+    tests = "".join(p.read_text() for p in (ROOT / "tests/system/real_clients" / api).glob("*.py"))
+    pinned = re.findall(r'"[@\w/-]+(?:==|@)([\d.]+)"', tests)
+    page = (PAGE.parent / f"{api}.md").read_text()
+
+    assert pinned
+    assert [version for version in pinned if version not in page] == []
