@@ -220,7 +220,7 @@ def _ours(parts: Labels, datacenter: bytes) -> Meaning:
         parts = parts[:-1]
     if not parts:
         return Branch()
-    if len(parts) > 1 and parts[-1] in _UNSUPPORTED_KINDS:
+    if parts[-1] in _UNSUPPORTED_KINDS and parts[:-1]:
         return Unsupported()
     if parts[-1] not in _KINDS:
         return _service(parts) if _is_rfc_2782(parts) else Nothing()
