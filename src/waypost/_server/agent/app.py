@@ -4,8 +4,7 @@ import asyncio
 import contextlib
 import time
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 
@@ -20,8 +19,7 @@ from waypost._server.agent.session import AgentSession
 from waypost._server.api.dns.settings import DOMAINS
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
-from waypost._server.catalog.state import Catalog
-from waypost._server.registry.auth.connections import ConnectionTracker, ServingNode
+from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.transport.allowed_addresses import Network
 from waypost._server.transport.fd_limits import Files
@@ -64,10 +62,8 @@ class Agent:
             self._journal,
             lambda: self._default_token,
         )
-        # The tracker limits each client's memory. It authenticates nobody, because the nodes do.
         files = Files()
-        machine = SimpleNamespace(catalog=Catalog(), clock=time.monotonic_ns, files=files)
-        self._tracker = ConnectionTracker(cast("ServingNode", machine), Limits())
+        self._tracker = ConnectionTracker(Limits(), files, time.monotonic_ns)
         hosts = Hosts([config.name, *config.public_names, *names_of_this_machine()], DOMAINS)
         proxy = ConsulProxy(
             self.session, self._journal, self._tracker, hosts, config.default_token_from

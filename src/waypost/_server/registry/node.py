@@ -110,7 +110,7 @@ class Node:
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
         self.keys = keys or NodeKeys("", name)
-        self.connection_tracker = ConnectionTracker(self, self.settings.limits)
+        self.connection_tracker = ConnectionTracker(self.settings.limits, self.files, clock, self)
         self.ports: dict[str, int] = {}
         """The port numbers of the open "http" and "https" listeners, for the status report."""
         data_dir = self.settings.data_dir

@@ -61,7 +61,7 @@ class DnsConnection(asyncio.Protocol):
         self._network = network_of(self._client_info.address)
         if len(self._all) >= CONNECTIONS_MAX:
             self._choose_to_close().abort()
-        elif not self._connection_tracker.node.files.admit("dns"):
+        elif not self._connection_tracker.files.admit("dns"):
             self._transport.close()
         self._all.add(self)
         self._start_idle_timer()

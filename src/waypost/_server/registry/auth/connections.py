@@ -53,9 +53,7 @@ class ServingNode(WritingNode, Protocol):
     """The subset of the ``Node`` interface that ``ConnectionTracker`` needs."""
 
     name: str
-    clock: Callable[[], int]
     keys: NodeKeys
-    files: Files
     audit_trail: AuditTrail | None
 
     @property
@@ -190,14 +188,14 @@ class ClientInfo:
         Raises:
             Overloaded: The network has too many connections.
         """
-        if self._all.node.catalog.identities.is_enforced:
+        if self._all.is_enforced:
             self._count_for(self._all.usage_of(None, self.address))
 
     def _count_for(self, usage: Usage | None) -> None:
         if usage is self._usage or (usage is not None and self not in self._all.present):
             return
         if usage is not None:
-            usage.take("connections", min(usage.limits.connections, self._all.node.files.max // 2))
+            usage.take("connections", min(usage.limits.connections, self._all.files.max // 2))
         if self._usage is not None:
             self._usage.give_back("connections")
         self._usage = usage
@@ -276,7 +274,7 @@ class ClientInfo:
             self._unread = usage
             self._all.with_unread.add(usage)
             key = self if response is None else response
-            usage.unread.add(transport, key, size, self._all.node.clock())
+            usage.unread.add(transport, key, size, self._all.clock())
 
     def note(self, what: str, about: str = "", *, by: str = "") -> None:
         """Record an event of this client in the access log."""
@@ -300,11 +298,20 @@ class ClientInfo:
 
 
 class ConnectionTracker:
-    """The client connections of one node, across all APIs."""
+    """The client connections of one node or agent, across all APIs."""
 
-    def __init__(self, node: ServingNode, limits: Limits) -> None:
-        self.node = node
+    def __init__(
+        self,
+        limits: Limits,
+        files: Files,
+        clock: Callable[[], int],
+        node: ServingNode | None = None,
+    ) -> None:
+        """An agent passes no ``node``. It limits its clients' memory, but authenticates nobody."""
+        self._node = node
         self.limits = limits
+        self.files = files
+        self.clock = clock
         self.present: set[ClientInfo] = set()
         self.with_unread: set[Usage] = set()
         """The identities and networks that have had unread responses since the last tick."""
@@ -314,6 +321,16 @@ class ConnectionTracker:
         self._by_network: WeakValueDictionary[str, Usage] = WeakValueDictionary()
         self._recent: dict[tuple[str, str, str], int] = {}
         self._exposed: dict[str, tuple[Principal, str]] = {}
+
+    @property
+    def node(self) -> ServingNode:
+        assert self._node is not None, "Only a node authenticates its clients."
+        return self._node
+
+    @property
+    def is_enforced(self) -> bool:
+        """True if clients must authenticate."""
+        return self._node is not None and self._node.catalog.identities.is_enforced
 
     def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> ClientInfo:
         """Start tracking a new connection. Call ``leave`` on the result to stop tracking it."""
@@ -362,13 +379,13 @@ class ConnectionTracker:
             self._by_identity = {who: use for who, use in self._by_identity.items() if who in names}
 
     def _new(self, who: str) -> Usage:
-        return Usage(who, self.limits, self.node.clock)
+        return Usage(who, self.limits, self.clock)
 
     def remember(self, client_info: ClientInfo) -> None:
         """Record an insecure client, so that the status lists it even while it is disconnected."""
         key = client_info.address, client_info.protocol, client_info.insecure_reason
         self._recent.pop(key, None)
-        self._recent[key] = self.node.clock()
+        self._recent[key] = self.clock()
         if len(self._recent) > _RECENT_MAX:
             del self._recent[next(iter(self._recent))]
 
@@ -392,7 +409,7 @@ class ConnectionTracker:
         counts = Counter(
             (v.address, v.protocol, v.insecure_reason) for v in self.present if v.insecure_reason
         )
-        since_ns = self.node.clock() - RECENT_S * 1_000_000_000
+        since_ns = self.clock() - RECENT_S * 1_000_000_000
         recent = {key for key, at_ns in self._recent.items() if at_ns > since_ns}
         return _first(
             [
