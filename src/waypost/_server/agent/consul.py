@@ -7,7 +7,8 @@ While no node can serve a request, the agent does the following:
 - A change to this machine's services and checks is added to the journal, as in Consul.
 - Any other request fails.
 
-The last two wait for ``HOLD_S`` first, so a failover or an election is invisible.
+Requests that the cache cannot serve wait for ``HOLD_S`` first, so clients do not notice a failover
+or an election.
 """
 
 import asyncio
@@ -43,9 +44,9 @@ from waypost.errors import Denied, Unavailable, WaypostError
 log = logging.getLogger("waypost.agent")
 
 HOLD_S: Final = 5.0
-"""How long after the start of an outage requests wait for it to end, which outlasts an election."""
+"""How long requests wait at the start of an outage. The value exceeds the time of an election."""
 RETRY_S: Final = 0.2
-"""The delay before a request is sent again, which keeps a refusing node from being flooded."""
+"""The delay before a request is sent again, which avoids flooding a node that rejects it."""
 CACHE_BYTES: Final = 8 << 20
 """The size of the response cache, which fits the health entries of about 5,000 instances."""
 _TOKEN: Final = re.compile(r"[!-~]*")
@@ -174,48 +175,47 @@ class ConsulProxy:
     # Reads
 
     async def _read(self, path: str, request: Request, query: ConsulQuery) -> BufferedResponse:
+        """Return a node's response, or a cached one if no node responds in time."""
         session, failed_s = self._session, time.monotonic()
         is_blocking = bool(query.index or query.one("hash"))
         ends_s = failed_s + (query.wait_s if is_blocking else 0)
         subject = _without(request.target, _MODE_PARAMETERS)
         key = request.token or session.default_token(), subject
         while True:
-            failure = session.problem
-            if self._may_forward(path):
-                sent_s = time.monotonic()
-                try:
-                    response = await session.send(request)
-                except Unavailable as error:
-                    failure = error.message
-                    if not isinstance(error, NotSent) and time.monotonic() - sent_s > RETRY_S:
-                        failed_s = time.monotonic()
-                else:
-                    self._remember(path, key, response, len(subject) + len(key[0]))
-                    return response
-            may_hold = self._may_hold(failed_s)
-            # Prefer a node that responds again in a moment, unless the agent has no node at all.
-            cached = (
-                self._find(path, key, query) if session.tunnels is None or not may_hold else None
-            )
-            left_s = ends_s - time.monotonic()
-            if cached is None and not may_hold:
-                raise _unreachable(failure)
-            if cached is not None and (left_s <= 0 or _index_of(cached) > query.index > 0):
-                return cached
-            is_parked = cached is not None and session.tunnels is None
-            await session.wait_for_change(left_s if is_parked else RETRY_S)
-            if is_blocking:
-                wait_ms = max(1, round((ends_s - time.monotonic()) * 1000))
-                target = _without(request.target, (b"wait",)) + b"&wait=%dms" % wait_ms
-                request = msgspec.structs.replace(request, target=target)
+            sent_s = time.monotonic()
+            try:
+                response = await self._forward(path, request)
+            except Unavailable as error:
+                failure = error.message
+                if not isinstance(error, NotSent) and time.monotonic() - sent_s > RETRY_S:
+                    failed_s = time.monotonic()  # The node was serving this query until now.
+            else:
+                self._remember(path, key, response, len(subject) + len(key[0]))
+                return response
 
-    def _may_forward(self, path: str) -> bool:
-        """Return True if a node can serve a read now."""
+            may_hold, is_connected = self._may_hold(failed_s), session.tunnels is not None
+            left_s, delay_s = ends_s - time.monotonic(), RETRY_S
+            if may_hold and is_connected:
+                pass  # Prefer the node, which will probably respond again in a moment.
+            elif (cached := self._find(path, key, query)) is None:
+                if not may_hold:
+                    raise _unreachable(failure)
+            elif left_s <= 0 or _index_of(cached) > query.index > 0:
+                return cached
+            elif not is_connected:
+                delay_s = left_s  # The cache cannot change, so the query blocks until its end.
+            await session.wait_for_change(delay_s)
+            if is_blocking:
+                request = _with_wait(request, ends_s - time.monotonic())
+
+    async def _forward(self, path: str, request: Request) -> BufferedResponse:
+        """Send a read to the node, or raise ``NotSent`` if the node cannot serve it now."""
         session = self._session
-        if session.is_in_sync or session.tunnels is None or not path.startswith("/v1/agent/"):
-            return session.tunnels is not None
         # A node lists this machine's services completely only after it has received the journal.
-        return session.refusal is None and session.outage_s >= HOLD_S
+        needs_journal = path.startswith("/v1/agent/") and not session.is_in_sync
+        if needs_journal and (session.refusal or session.outage_s < HOLD_S):
+            raise NotSent(session.problem)
+        return await session.send(request)
 
     def _remember(self, path: str, key: Hashable, response: BufferedResponse, size: int) -> None:
         if not path.startswith((*_ALWAYS_CACHED, *_CACHED_IF_STALE)):
@@ -256,6 +256,7 @@ class ConsulProxy:
     # Writes
 
     async def _write(self, path: str, request: Request) -> BufferedResponse:
+        """Send a write to a node, or add it to the journal if no node responds in time."""
         session, began_s = self._session, time.monotonic()
         entry = entry_of(path, request)
         if entry is not None and not (entry.is_removal and session.is_in_sync):
@@ -315,6 +316,12 @@ def _without(target: bytes, names: Collection[bytes]) -> bytes:
         p for p in query.split(b"&") if p and unquote_to_bytes(p.partition(b"=")[0]) not in names
     ]
     return path + b"?" + b"&".join(pairs) if pairs else path
+
+
+def _with_wait(request: Request, wait_s: float) -> Request:
+    """Return a copy of a blocking query with another ``wait`` parameter."""
+    wait = b"&wait=%dms" % max(1, round(wait_s * 1000))
+    return msgspec.structs.replace(request, target=_without(request.target, (b"wait",)) + wait)
 
 
 def _index_of(response: BufferedResponse) -> int:

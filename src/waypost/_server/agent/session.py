@@ -23,7 +23,7 @@ from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.ip import is_loopback
 from waypost._server.agent.checks import LocalChecks
 from waypost._server.agent.journal import Entry, Journal
-from waypost._server.agent.tunnels import Request, Tunnels
+from waypost._server.agent.tunnels import NotSent, Request, Tunnels
 from waypost._server.api.http_server.app import BufferedResponse
 from waypost.errors import (
     Denied,
@@ -43,7 +43,10 @@ REPORT_TIMEOUT_S: Final = 2.0
 BATCH_S: Final = 0.02
 """The minimum time between reports, so that simultaneous changes share one."""
 ATTEMPTS_MAX: Final = 5
-"""How often a pending request is sent while it fails with an error that may be permanent."""
+"""The maximum number of attempts for a pending request that fails with status 500.
+
+That status covers temporary and permanent errors, and later requests wait meanwhile.
+"""
 
 
 def is_outage(response: BufferedResponse) -> bool:
@@ -112,7 +115,8 @@ class AgentSession:
 
     async def send(self, request: Request) -> BufferedResponse:
         """Send a request to the current node. See ``Tunnels.send`` for the errors."""
-        assert self.tunnels is not None, "The agent must be connected."
+        if self.tunnels is None:
+            raise NotSent(self._why)
         return await self.tunnels.send(request, request.token or self.default_token())
 
     def lose_sync(self, why: str) -> None:
@@ -187,28 +191,26 @@ class AgentSession:
         connection = self._channel.connection
         if connection is None:
             self.refusal = self._channel.refusal
-            return (
-                self.refusal.message if self.refusal else self._channel.why_unreachable or self._why
-            )
+            if self.refusal is not None:
+                return self.refusal.message
+            return self._channel.why_unreachable or self._why
+        why = ""
         try:
             async with asyncio.timeout(REPORT_TIMEOUT_S):
                 await self._report(connection)
         except TimeoutError:
-            if connection is self._channel.connection and connection.is_silent:
-                self._close_tunnels()
-            return f"The node at {connection.address} did not confirm the agent's session in time."
+            why = f"The node at {connection.address} did not confirm the agent's session in time."
+        except (Denied, Invalid, Rejected, Unauthenticated) as error:
+            self.refusal, why = error, error.message
         except WaypostError as error:
-            if isinstance(error, Denied | Invalid | Rejected | Unauthenticated):
-                self.refusal = error
-            return error.message
-        finally:
-            if (
-                self.tunnels is None
-                and connection is self._channel.connection
-                and not connection.is_silent
-            ):
+            why = error.message
+        if connection is self._channel.connection:
+            # Requests must not wait for a node that hangs, even before the channel has left it.
+            if why and connection.is_silent:
+                self._close_tunnels()
+            elif self.tunnels is None:
                 self._open_tunnels(connection)
-        return ""
+        return why
 
     async def _report(self, connection: Connection) -> None:
         mark = self._journal.mark()
@@ -248,8 +250,6 @@ class AgentSession:
                 return False  # The next report lists a check that was just registered.
             self._journal.drop(entry)
             return True
-        if self.tunnels is None:
-            return False
         try:
             response = await self.send(entry.request)
         except Unavailable:
