@@ -131,7 +131,7 @@ class Journal:
         """Load the journal from ``data_dir``, or keep it in memory if that is None."""
         self._name = name
         self._file = None if data_dir is None else data_dir / FILE
-        self._session = ""
+        self._session: str = ""
         self._entries: dict[tuple[Kind, str, str], Entry] = {}
         self._events = itertools.count(1)
         self._changed = 0
