@@ -90,7 +90,7 @@ def publish_changes_in_reverse(patch: pytest.MonkeyPatch) -> None:
 
 
 def evict_silent_providers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(EvictionPause, "keeps", lambda self, subject: False)
+    patch.setattr(EvictionPause, "keeps", lambda self, subject, interval_ns=0: False)
 
 
 BROKEN: dict[Break, tuple[Engine, tuple[str, ...]]] = {
