@@ -11,7 +11,13 @@ from msgspec.structs import replace
 from waypost._server.sync.backend import open_backend
 from waypost._server.sync.entries import BackendEntry, Services
 from waypost._server.sync.location import parse_location
-from waypost._server.sync.reconciler import FORMER_SPELLINGS_MAX, RETRY_S, Reconciler, SyncStep
+from waypost._server.sync.reconciler import (
+    FORMER_SPELLINGS_MAX,
+    LOST_RETRY_S,
+    RETRY_S,
+    Reconciler,
+    SyncStep,
+)
 from waypost.model import HEALTHS, Health, Instance, validate_instance
 
 HOLD_S = 60
@@ -290,6 +296,19 @@ def test_only_the_latest_spellings_of_removed_services_are_retained() -> None:
     source.register(82, "job10")
 
     assert [step.entry.spelling for step in syncs.turn()] == ["Job10", "job9"]
+
+
+def test_overridden_copy_is_rewritten_rarely_until_the_original_changes() -> None:
+    source, target, syncs = copied(1)
+    source.register(1, "s1", weight=5.0)
+
+    def writes(seconds: float) -> int:
+        return sum(step.action == "update" for step in syncs.turn(seconds, stale=target))
+
+    assert sum(writes(target.lag_s) for _ in range(20)) == 3
+    assert writes(LOST_RETRY_S) == 1
+    source.register(1, "s1", weight=6.0)
+    assert writes(0.1) == 1
 
 
 @pytest.mark.parametrize("action", ["add", "update", "remove"])

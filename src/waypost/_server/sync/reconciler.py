@@ -36,6 +36,12 @@ LOST_WRITES_MIN: Final = 2
 
 A single write may only appear to be lost, because the target registry was slow to show it.
 """
+LOST_RETRY_S: Final = 300.0
+"""The delay before repeating a write that was reported to have no effect.
+
+The usual cause is an operator's override, which can last for days. A change to the original or to
+the copy ends the delay.
+"""
 FORMER_SPELLINGS_MAX: Final = 1_024
 """The number of services without instances whose spelling is retained.
 
@@ -98,6 +104,8 @@ class _Written(msgspec.Struct, frozen=True, gc=False):
     step: SyncStep
     until_s: float
     refusal: str
+    stuck: BackendEntry | None = None
+    """The copy that earlier writes have failed to update, if there is one."""
 
     @property
     def entry(self) -> BackendEntry | None:
@@ -216,9 +224,14 @@ class Reconciler:
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
         """Record the result of a write, so that the same write is not repeated immediately."""
-        name = step.entry.instance.service
-        until_s = now_s + (RETRY_S if refusal else self._target.lag_s)
-        self._services[name].written[step.entry.key] = _Written(step, until_s, refusal)
+        name, key = step.entry.instance.service, step.entry.key
+        service = self._services[name]
+        written = _Written(step, now_s + (RETRY_S if refusal else self._target.lag_s), refusal)
+        if step.action == "update" and not refusal and service.lost.get(key, 0) >= LOST_WRITES_MIN:
+            present = self._target.services.get(name, {}).get(key)
+            if present is not None:
+                written = _Written(step, now_s + LOST_RETRY_S, "", present)
+        service.written[key] = written
         self._waiting.add(name)
         if refusal and step.action == "update":
             self._outdated.add(name)
@@ -266,7 +279,7 @@ class Reconciler:
             if service.copies.get(key) == written.entry or key in service.others:
                 del service.written[key]
                 service.lost.pop(key, None)
-            elif written.until_s <= now_s:
+            elif written.until_s <= now_s or written.stuck not in (None, service.copies.get(key)):
                 del service.written[key]
                 service.lost[key] = 0 if written.refusal else service.lost.get(key, 0) + 1
             elif written.refusal:
