@@ -25,8 +25,10 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     Detach,
+    OperatorValues,
     Origin,
     Outcome,
+    Override,
     PutIdentity,
     PutInvite,
     Refused,
@@ -128,6 +130,7 @@ class Attackers:
                     _register(_OWNER, 0),
                     Deregister(_OWNER, "i"),
                     SetHealth(_OWNER, "i", "draining"),
+                    Override(_OWNER, "i", OperatorValues(enabled=False)),
                     Detach(_SESSION),
                 ]
                 self._offer(process, _THIEF, [choice(attempts)], self._seq)

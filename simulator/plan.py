@@ -125,7 +125,7 @@ TaskKind = Literal[
     "cas_key",
     "drop_key",
     "read_key",  # Read a key linearizably.
-    "check",  # Add, report or remove a health check.
+    "check",  # Add, report or remove a health check, and change an override.
     "hold",  # Open or close a lock session, or acquire a key with it.
     "transact",  # Update a node, a service, a check and a key in one transaction.
 ]

@@ -1,9 +1,9 @@
 """Convert simulated client tasks into commands and checker arguments.
 
 Services and plain keys are checked against a model, so each write has a unique value and each
-compare-and-set expects the value that its client last saw. Health checks, lock sessions and
-transactions have no model. They add state that must stay identical on all nodes across snapshots,
-restarts and retries.
+compare-and-set expects the value that its client last saw. Health checks, overrides, lock sessions
+and transactions have no model. They add state that must stay identical on all nodes across
+snapshots, restarts and retries.
 """
 
 from typing import Literal
@@ -23,6 +23,8 @@ from waypost._protocol.commands import (
     OnService,
     OpenLockSession,
     Operation,
+    OperatorValues,
+    Override,
     PutCheck,
     PutKey,
     ReadKey,
@@ -100,7 +102,7 @@ class Work:
             case "drop_key":
                 return [DropKey(key)], ("",)
             case "check":
-                return self._check(service, name, seq), ()
+                return [*self._check(service, name, seq), *_override(service, name, seq)], ()
             case "hold":
                 return self._hold(task, key, seq), ()
             case "transact":
@@ -153,6 +155,19 @@ class Work:
             OnCheck("get", node, probe, (name,) if seq % 4 == 1 else ("another",)),
             PutKey(service, b"%d" % seq),
         ]
+
+
+def _override(service: str, name: str, seq: int) -> list[Command]:
+    """Return an override or nothing. The cycle's length is coprime to that of the checks."""
+    match seq % 5:
+        case 0:
+            return [Override(service, name, OperatorValues(enabled=False, why=f"task {seq}"))]
+        case 1:
+            return [Override(service, name, OperatorValues(float(seq), meta={"seq": str(seq)}))]
+        case 2:
+            return [Override(service, name, OperatorValues(), ("enabled", "weight", "meta"))]
+        case _:
+            return []
 
 
 def subject(task: Task) -> str:

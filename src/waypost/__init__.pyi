@@ -13,8 +13,10 @@ from waypost._client.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ResolveResult, ServiceList
 from waypost._client.service import Service, ServiceCall
 from waypost._protocol.agents.descriptions import AgentProtocol, Description, description_of
+from waypost._protocol.commands import OverrideField
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.identities import AuthMode
+from waypost._protocol.overrides import InstanceOverride, OverrideList
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost._protocol.versions import Build
 from waypost._protocol.wire import (
@@ -106,12 +108,15 @@ __all__ = [
     "Health",
     "HealthFilter",
     "Instance",
+    "InstanceOverride",
     "Invalid",
     "LoadReport",
     "NoInstance",
     "NodeProblem",
     "NodeStatus",
     "Overloaded",
+    "OverrideField",
+    "OverrideList",
     "PendingRegistration",
     "PolicyName",
     "ProtocolViolation",

@@ -117,6 +117,32 @@ def test_a_drained_instance_can_be_put_back(
     assert world.run("undrain", "back", "b3", server=server).code == 1
 
 
+def test_override_is_set_listed_and_removed(
+    world: World, server: str, registry: BlockingRegistry
+) -> None:
+    def state() -> tuple[str, float | None]:
+        (record,) = registry.resolve("tuned", health="any").records
+        return record.health, record.instance.weight
+
+    registry.register("tuned", id="t1", host="127.1.0.1", port=1, ttl=0)
+    values = "--weight", "3", "--maintenance", "new disk"
+    assert world.run("override", "set", "tuned", "t1", *values, server=server).code == 0
+    refused = world.run("undrain", "tuned", "t1", server=server)
+    assert refused.code == 4
+    assert "waypost override remove tuned t1 --maintenance" in refused.err
+    registry.deregister("tuned", "t1")
+
+    table = world.show("override", "list", "tuned", server=server).out
+    assert "weight 3, maintenance (new disk)" in table
+    assert "gone" in table
+    registry.register("tuned", id="t1", host="127.1.0.1", port=1, ttl=0)
+    assert state() == ("draining", 3)
+    world.run("override", "remove", "tuned", "t1", "--maintenance", server=server)
+    assert state() == ("passing", 3)
+    registry.remove_override("tuned", "t1")
+    assert world.run("override", "list", server=server).json == {"overrides": [], "has_more": False}
+
+
 def test_a_drain_that_not_everybody_has_seen_is_5(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:

@@ -34,7 +34,6 @@ STRUCTS = {
 INNER = {
     # of the node itself, and never in a frame of a client
     *(commands.ReapCheck, commands.ReportSilence, commands.RaiseVersion),
-    *(commands.Override, commands.OperatorValues),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     *(commands.LogBatch, commands.Origin, commands.ActFor),
     *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),

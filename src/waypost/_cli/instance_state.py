@@ -22,7 +22,7 @@ async def deregister(registry: "waypost.Registry", name: str, instance_id: str) 
     Exit codes: 0 success, 1 unknown instance.
     """
     await registry.deregister(name, instance_id)
-    _print(f"Deregistered {name}/{instance_id}.", "deregistered", name, instance_id)
+    print_result(f"Deregistered {name}/{instance_id}.", "deregistered", name, instance_id)
 
 
 @click.command(short_help="Stop sending new traffic to an instance.")
@@ -43,13 +43,16 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
     clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
     extra time for those (see docs/operations.md). Use 'waypost undrain' to undo the drain.
 
+    A drain ends when the instance is removed. To keep an instance out of use after its provider
+    restarts, use 'waypost override set --maintenance'.
+
     \b
     Exit codes: 0 success, 1 unknown instance,
     5 some consumers did not confirm the drain before the deadline.
     """
     drained = await registry.drain(name, instance_id, deadline)
     confirmation = output.confirmation_text(drained.watchers, drained.unseen)
-    _print(
+    print_result(
         f"Drained {name}/{instance_id}, {confirmation}. "
         "Clients that poll or cache, such as Spring, are not counted (see docs/operations.md).",
         "drained",
@@ -76,13 +79,13 @@ async def undrain(registry: "waypost.Registry", name: str, instance_id: str) -> 
     """Return a drained instance to service.
 
     \b
-    Exit codes: 0 success or not drained, 1 unknown instance.
+    Exit codes: 0 success or not drained, 1 unknown instance, 4 the instance is in maintenance.
     """
     await registry.undrain(name, instance_id)
-    _print(f"Returned {name}/{instance_id} to service.", "undrained", name, instance_id)
+    print_result(f"Returned {name}/{instance_id} to service.", "undrained", name, instance_id)
 
 
-def _print(words: str, event: str, name: str, instance_id: str, **details: int) -> None:
+def print_result(words: str, event: str, name: str, instance_id: str, **details: int) -> None:
     """Print the result as text on a terminal, or as a JSON event otherwise."""
     if output.is_for_people():
         echo(words)

@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "deregister": "waypost._cli.instance_state:deregister",
     "drain": "waypost._cli.instance_state:drain",
     "undrain": "waypost._cli.instance_state:undrain",
+    "override": "waypost._cli.override:override",
     "status": "waypost._cli.services:status",
     "ui": "waypost._cli.ui:ui",
     "allow": "waypost._cli.allow:allow",

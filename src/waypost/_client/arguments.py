@@ -22,6 +22,8 @@ _TYPES: Final[dict[str, tuple[tuple[type, ...], str, str]]] = {
     "host": ((NoneType, str), "a string", "'10.0.0.5'"),
     "id": ((NoneType, str), "a string", "'orders-1'"),
     "weight": ((NoneType, *_NUMBER), "a number", "2"),
+    "enabled": ((NoneType, bool), "a boolean", "False"),
+    "why": ((str,), "a string", "'new disk'"),
     "zone": ((str,), "a string", "'eu-1'"),
     "version": ((str,), "a string", "'2'"),
     "ttl": (_NUMBER, "a number of seconds", "10"),

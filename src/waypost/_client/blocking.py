@@ -393,6 +393,9 @@ class BlockingRegistry:
     deregister = _waits_for(Registry.deregister)
     drain = _waits_for(Registry.drain)
     undrain = _waits_for(Registry.undrain)
+    override = _waits_for(Registry.override)
+    remove_override = _waits_for(Registry.remove_override)
+    overrides = _waits_for(Registry.overrides)
 
     # Discovering services
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Final, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -35,8 +35,16 @@ from waypost._client.thread import (
 )
 from waypost._protocol import wire
 from waypost._protocol.agents.descriptions import Description, as_meta
-from waypost._protocol.commands import Deregister, Refused, SetHealth
+from waypost._protocol.commands import (
+    Deregister,
+    OperatorValues,
+    Override,
+    OverrideField,
+    Refused,
+    SetHealth,
+)
 from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.overrides import OverrideList, refuse_undrain_in_maintenance
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary
 from waypost.balance import DEFAULT_POLICY, PolicyName
@@ -249,7 +257,7 @@ class Registry:
         else:
             await self._write(Deregister(service, id))
 
-    async def _write(self, command: Deregister | SetHealth) -> None:
+    async def _write(self, command: Deregister | SetHealth | Override) -> None:
         """Apply a command to an instance that another client registered."""
         self._requests.check_open()
         written = await self._writes.write(command, self._timeout_s)
@@ -298,6 +306,7 @@ class Registry:
             Invalid: The service name is malformed.
             UnknownInstance: The service has no instance with this id.
             Denied: The token may not change this instance.
+            Rejected: The instance is in maintenance. Use ``remove_override`` instead.
             Unavailable: The registry did not respond in time.
         """
         found = [each for each in await self._records_here(service) if each.instance.id == id]
@@ -305,11 +314,92 @@ class Registry:
             raise UnknownInstance(f"Service {service} has no instance {id!r}.")
         if found[0].health != "draining":
             return
+        refuse_undrain_in_maintenance(found[0])
         desired = self._session.desired_state.find(service, id)
         if desired is not None:
             await Registration(self._session, desired).set_health("passing")
         else:
             await self._write(SetHealth(service, id, "passing"))
+
+    @on_client_loop
+    async def override(
+        self,
+        service: ServiceName,
+        id: str,
+        *,
+        weight: float | None = None,
+        enabled: bool | None = None,
+        why: str = "",
+        meta: Mapping[str, str] | None = None,
+    ) -> None:
+        """Replace a provider's values with values that outlive a restart of the provider.
+
+        Arguments that are None leave an earlier override of their field in effect.
+
+        Args:
+            service: The service name.
+            id: The instance id.
+            weight: The weight, from 0 to 65535.
+            enabled: False puts the instance into maintenance, so that it receives no new calls.
+                True ends a drain, and enables a Nacos provider that registers as disabled.
+            why: The reason for the maintenance, with at most 480 characters.
+            meta: The pairs to add to the provider's metadata.
+
+        Raises:
+            Invalid: An argument is invalid.
+            UnknownService: The service has no instances.
+            UnknownInstance: The service has no instance with this id.
+            Denied: The token may not change this instance.
+            Rejected: The cluster version is older than 3.
+            Unavailable: The registry did not respond in time.
+        """
+        validate_types(weight=weight, enabled=enabled, why=why)
+        validate_instance_id(id)
+        values = OperatorValues(
+            None if weight is None else float(weight), enabled, validate_meta(meta), why
+        )
+        await self._write(Override(validate_service(service), id, values))
+
+    @on_client_loop
+    async def remove_override(self, service: ServiceName, id: str, *fields: OverrideField) -> None:
+        """Restore a provider's values. The instance does not have to be registered.
+
+        Args:
+            service: The service name.
+            id: The instance id.
+            *fields: The values to restore: "weight", "enabled" or "meta". Defaults to all.
+
+        Raises:
+            Invalid: An argument is invalid.
+            UnknownService: The service has no instances, and there is no such override.
+            UnknownInstance: Neither an instance nor an override has this id.
+            Denied: The token may not change this instance.
+            Rejected: The cluster version is older than 3.
+            Unavailable: The registry did not respond in time.
+        """
+        validate_instance_id(id)
+        for field in fields:
+            validate_choice("fields", field, get_args(OverrideField))
+        reset = fields or get_args(OverrideField)
+        await self._write(Override(validate_service(service), id, OperatorValues(), reset))
+
+    @on_client_loop
+    async def overrides(self, service: ServiceName = "") -> OverrideList:
+        """List the overrides, including those whose instance is not registered at the moment.
+
+        Args:
+            service: The service name. Defaults to all services that the token may resolve.
+
+        Returns:
+            The overrides, sorted by service and instance id.
+
+        Raises:
+            Invalid: The service name is malformed.
+            Denied: The token may not resolve this service.
+            Unavailable: The registry did not respond in time.
+        """
+        request = wire.Inspect("overrides", service and validate_service(service))
+        return msgspec.json.decode(await self._core.inspect(request), type=OverrideList)
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Return the service's instances in the local site, using a linearizable read.

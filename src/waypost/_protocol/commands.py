@@ -62,7 +62,7 @@ class SetHealth(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 WHY_NOT_ENABLED: Final = "its Nacos client registered it as not enabled"
-"""The reason of the only drain that an override can suppress in later registrations."""
+"""The reason for the only drain that ``enabled=True`` also suppresses in later registrations."""
 
 
 class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -72,6 +72,8 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
     enabled: bool | None = None
     meta: dict[str, str] = {}
     """The pairs that are added to the provider's metadata."""
+    why: str = ""
+    """The reason why ``enabled`` is False. It is set and reset together with ``enabled``."""
 
 
 OverrideField = Literal["weight", "enabled", "meta"]
@@ -586,7 +588,7 @@ Command = (
 SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3, Override: V3}
 """The cluster version that each command requires. Commands that are not listed are always allowed.
 """
-ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckCommand
+ClientCommand = Register | Deregister | SetHealth | RegisterChecked | Override | CheckCommand
 """The commands that a client may send. All other commands are created by nodes."""
 
 

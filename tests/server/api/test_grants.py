@@ -77,6 +77,12 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("list", "/api/v1/watch"),
     ],
     "POST {one}/weight": [Attempt("change", f"{ONE}/weight", {"weight": 0})],
+    "PUT {one}/maintenance": [Attempt("change", f"{ONE}/maintenance")],
+    "DELETE {one}/maintenance": [Attempt("change", f"{ONE}/maintenance")],
+    "GET /api/v1/overrides": [
+        Attempt("list", "/api/v1/overrides"),
+        Attempt("see", "/api/v1/overrides?service=orders"),
+    ],
     "GET {one}/override": [Attempt("see", f"{ONE}/override")],
     "PUT {one}/override": [Attempt("change", f"{ONE}/override", {"enabled": False})],
     "DELETE {one}/override": [Attempt("change", f"{ONE}/override")],

@@ -69,6 +69,7 @@ REQUESTS: list[tuple[str, dict[str, Any], Any]] = [
     (f"PUT {INSTANCE}", {}, WHERE | {"ports": {"a": 1}, "incarnation": 0, "checks": [CHECK]}),
     (f"POST {INSTANCE}/renew", {"incarnation": 0}, None),
     (f"POST {INSTANCE}/weight", {}, {"weight": 1}),
+    (f"PUT {INSTANCE}/maintenance", {}, {"why": "disk"}),
     (f"PUT {INSTANCE}/override", {}, {"weight": 1, "enabled": True, "meta": {"a": "b"}}),
     (f"POST {INSTANCE}/health", {}, {"health": "passing", "why": "w"}),
     (f"PUT {INSTANCE}/checks/c", {}, {"kind": "ttl", "ttl": 9, "notes": "n"}),

@@ -78,10 +78,35 @@ def test_open_registry_limits_overrides_without_instance(
     assert list(feed.catalog.overrides.layers) == [("orders", "i-2")]
 
 
-def test_undrain_ends_maintenance_but_provider_does_not(feed: Feed):
+def test_health_report_does_not_end_maintenance(feed: Feed):
     feed.apply(DISABLE, SetHealth(*KEY, "passing", "", feed.record().instance.incarnation))
+    feed.apply(SetHealth(*KEY, "passing"))
     assert feed.record().health == "draining"
-    feed.apply(SetHealth(*KEY, "passing"), PROVIDE)
+
+
+def test_reason_follows_the_flag(feed: Feed):
+    feed.apply(DISABLE, Override(*KEY, OperatorValues(enabled=False, why="new disk")), WEIGH)
+    assert feed.record().why == "disabled by an operator: new disk"
+    feed.one(Override(*KEY, OperatorValues(), ("enabled",)))
+    assert feed.catalog.overrides.values_of(KEY) == WEIGH.values
+
+
+def test_registration_built_from_the_record_keeps_provider_health(feed: Feed):
+    feed.apply(SetHealth(*KEY, "critical", "ill"), DISABLE)
+    record = feed.record()
+    feed.apply(Register(record.instance, "", record.health, record.why), RESET)
+    assert (feed.record().health, feed.record().why) == ("critical", "ill")
+
+
+def test_removing_an_override_does_not_end_a_drain(feed: Feed):
+    feed.apply(ENABLE, SetHealth(*KEY, "draining", "stopping"), PROVIDE, RESET)
+    assert feed.record().health == "draining"
+
+
+def test_maintenance_from_an_older_cluster_version_can_be_ended(feed: Feed):
+    feed.apply(SetHealth(*KEY, "draining", "disabled by an operator"), WEIGH)
+    assert feed.record().health == "draining"
+    feed.one(RESET)
     assert feed.record().health == "passing"
 
 

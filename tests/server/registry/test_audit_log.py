@@ -15,6 +15,8 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     LogBatch,
+    OperatorValues,
+    Override,
     PutIdentity,
     PutKey,
     Register,
@@ -95,6 +97,25 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
     (file,) = (tmp_path / audit_log.FOLDER).iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
     assert SECRET not in file.read_bytes()
+
+
+def test_override_is_logged_without_metadata_values(tmp_path: Path) -> None:
+    values = OperatorValues(0.0, enabled=False, meta={"password": "hunter2"}, why="new disk")
+    part = [
+        BY,
+        Register(Instance("orders", "i1", "10.0.0.1", 80)),
+        Override("orders", "i1", values),
+        Override("orders", "i1", OperatorValues(), ("enabled",)),
+    ]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=WALL_MS)))
+
+    (line,) = audit_lines(tmp_path)
+    subject = {"what": "override", "service": "orders", "id": "i1"}
+    assert line["did"][1:] == [
+        subject | {"weight": 0, "enabled": False, "meta": ["password"], "why": "new disk"},
+        subject | {"reset": ["enabled"]},
+    ]
 
 
 @pytest.mark.parametrize("torn", [b"", b'{"time":"2023-11-14T22:13:20.130Z","revi'])

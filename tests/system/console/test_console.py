@@ -108,7 +108,7 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
             ("Drain", "", [("draining", None)]),
             ("Undrain", "", [("passing", None)]),
             ("Set weight", "3", [("passing", 3)]),
-            ("Begin maintenance", "a new disk", [("critical", 3)]),
+            ("Begin maintenance", "a new disk", [("draining", 3)]),
             ("End maintenance", "", [("passing", 3)]),
         ):
             press(page, operation)

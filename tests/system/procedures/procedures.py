@@ -230,6 +230,21 @@ def drain_instance(m: Machines) -> None:
     assert m.call("a", "resolve", "web").code == 1
 
 
+@procedure("scripted", "Put an instance into maintenance")
+def maintain_instance(m: Machines) -> None:
+    register, _, _, deregister = commands("Take an instance out of use")
+    begin, show, end = commands("Put an instance into maintenance")
+    m.run("a", register, server=m.admin)
+    m.run("b", begin)
+    m.run("a", deregister)
+    assert "disk-swap" in m.run("b", show).out
+    m.run("a", register, server=m.admin)
+    assert m.call("a", "resolve", "web").code == 2
+    m.run("c", end)
+    assert m.call("c", "resolve", "web").code == 0
+    m.run("a", deregister)
+
+
 @procedure("scripted", "Run a program under `waypost register`")
 def wrap_program(m: Machines) -> None:
     (command,) = commands("Run a program under `waypost register`")

@@ -17,6 +17,8 @@ from waypost._protocol.commands import (
     Deregister,
     DropCheck,
     DropNode,
+    OperatorValues,
+    Override,
     PutCheck,
     PutNode,
     Register,
@@ -102,6 +104,8 @@ _REST = {
     f"POST {_ONE}/undrain": _PLAIN,
     f"POST {_ONE}/weight": _bodies({"weight": 5e-324}, {"weight": 1e308}),
     f"PUT {_ONE}/override": _bodies({"enabled": False}, {"meta": {"nacos.alias": "orders"}}),
+    f"PUT {_ONE}/maintenance": _bodies({"why": TEXT}, {"why": "\0" * 480}),
+    f"DELETE {_ONE}/maintenance": _PLAIN,
     f"GET {_ONE}/override": _PLAIN,
     f"DELETE {_ONE}/override": _PLAIN,
     f"PUT {_ONE}/checks/{{check}}": _bodies(
@@ -120,7 +124,7 @@ _REST = {
     **_cases(
         *(f"GET {_ONE}/checks", f"GET {_ONE}/checks/{{check}}", "GET /console/{file}"),
         *(f"GET /api/v1/{path}" for path in ("past/{service}", "calls/{service}", "services")),
-        *(f"GET /api/v1/{path}" for path in ("overview", "graph", "keys", "status")),
+        *(f"GET /api/v1/{path}" for path in ("overview", "graph", "keys", "status", "overrides")),
         *(f"GET /api/v1/{path}" for path in ("consensus", "identities", "audit", "snapshot")),
         *(f"GET /{path}" for path in ("healthz", "readyz", "metrics", "openapi.json", "")),
         of=_PLAIN,
@@ -336,6 +340,11 @@ COMMANDS: dict[type, list[ClientCommand]] = {
     RegisterChecked: [RegisterChecked(Register(Instance("odd", "checked", HOST, 1)), CHECKS)],
     Deregister: [Deregister("odd", ID, NUMBER_MAX), Deregister("odd", ID)],
     SetHealth: [SetHealth("odd", ID, "draining", TEXT)],
+    Override: [
+        Override("odd", ID, OperatorValues(5e-324, enabled=False, why="\0" * 480)),
+        Override("odd", ID, OperatorValues(meta={"nacos.alias": "orders"})),
+        Override("odd", ID, OperatorValues(float("nan")), ("weight",) * 1_000),
+    ],
     PutCheck: [PutCheck("odd", ID, "", Check("serfHealth", kind="manual"), "critical", TEXT)],
     DropCheck: [DropCheck("odd", ID, "", HUGE), DropCheck("odd", ID, "", CHECK)],
     ReportCheck: [ReportCheck("odd", ID, "", CHECK, "critical", "\0" * 4_096)],
@@ -361,7 +370,7 @@ NATIVE: dict[int, list[object]] = {
     wire.EXPIRED: ["orders"],
     wire.INSPECT: [
         wire.Inspect(what, "odd", time_ms=NUMBER_MAX, limit=1_000)
-        for what in ("history", "at", "overview", "services", "keys")
+        for what in ("history", "at", "overview", "services", "keys", "overrides")
     ],
     wire.STATUS: [None],
     wire.CERTIFICATE: [None, b"not a request"],

@@ -17,10 +17,11 @@ from waypost._protocol.commands import (
     Register,
     SetHealth,
 )
+from waypost._protocol.overrides import is_maintenance
 from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.overrides import NO_VALUES, WHY_OPERATOR, Layer, overridden
+from waypost._server.catalog.tables.overrides import NO_VALUES, Layer, overridden
 from waypost._server.catalog.tables.ownership import OVERRIDE, Thing, override_thing
 from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, UnknownInstance
@@ -63,18 +64,16 @@ def override(catalog: Catalog, command: Override) -> Outcome:
             UnknownInstance.code,
             f"The service {command.service!r} has no instance {command.id!r}. Register it first.",
         )
-    health, why = catalog.declared(before)
-    provided = (layer and layer.provided) or Register(before.instance, "", health, why)
-    shown = overridden(provided, values)
-    if command.values.enabled and shown.health == "draining":
-        # Enabling an instance also ends its drain.
+    provided = _provided(catalog, before)
+    # Before cluster version 3, maintenance was stored as a drain.
+    ends_old_maintenance = "enabled" in command.reset and is_maintenance(provided.why)
+    ends_drain = command.values.enabled and overridden(provided, values).health == "draining"
+    if ends_old_maintenance or ends_drain:
         provided = replace(provided, health="passing", why="")
-        shown = overridden(provided, values)
-    if command.values.enabled or values.enabled != table.values_of(key).enabled:
-        health, why = shown.health, shown.why
+    shown = overridden(provided, values)
     _store(catalog, key, values, provided)
     instance = replace(shown.instance, incarnation=before.instance.incarnation)
-    health, why = catalog.checks.declare(key, instance.node, health, why)
+    health, why = catalog.checks.declare(key, instance.node, shown.health, shown.why)
     if before.suspect and not why:
         why = before.why if health == before.health else WHY_CONNECTION_LOST
     if (instance, health, why) != (before.instance, before.health, before.why):
@@ -86,28 +85,35 @@ def override(catalog: Catalog, command: Override) -> Outcome:
     return 0
 
 
+def _provided(catalog: Catalog, record: Record) -> Register:
+    """Return the provider's values for a registered instance."""
+    health, why = catalog.declared(record)
+    layer = catalog.overrides.layers.get(key_of(record))
+    if layer is not None and layer.provided is not None:
+        # A drain outlasts a repeated registration, so the layer may not contain it.
+        if health == "draining" and layer.values.enabled is not False:
+            return replace(layer.provided, health=health, why=why)
+        return layer.provided
+    return Register(record.instance, "", health, "" if why == WHY_CONNECTION_LOST else why)
+
+
 def note_registered(catalog: Catalog, key: InstanceKey, command: Register) -> None:
     """Store the provider's values after an instance with an override was registered."""
     layer = catalog.overrides.layers[key]
     health, why = command.health, command.why
-    if why == WHY_OPERATOR:  # The command was built from the record, not by the provider.
-        health, why = "passing", ""
+    if is_maintenance(why):  # The command was built from the record, not by the provider.
+        held = layer.provided or Register(command.instance)
+        health, why = held.health, held.why
     _store(catalog, key, layer.values, Register(command.instance, "", health, why))
     catalog.overrides.gone.pop(key, None)
 
 
 def note_health(catalog: Catalog, layer: Layer, command: SetHealth) -> Register:
-    """Store the provider's health, and return the values that consumers should see.
-
-    An undrain, which sets "passing" without an incarnation, also ends an operator's maintenance.
-    """
+    """Store the provider's health, and return the values that consumers should see."""
     assert layer.provided is not None
-    values, provided = layer.values, replace(layer.provided, health=command.health, why=command.why)
-    is_undrain = command == SetHealth(command.service, command.id, "passing")
-    if is_undrain and values.enabled is False:
-        values = replace(values, enabled=None)
-    _store(catalog, (command.service, command.id), values, provided)
-    return overridden(provided, values)
+    provided = replace(layer.provided, health=command.health, why=command.why)
+    _store(catalog, (command.service, command.id), layer.values, provided)
+    return overridden(provided, layer.values)
 
 
 def note_removed(catalog: Catalog, key: InstanceKey) -> None:
@@ -139,7 +145,7 @@ def expire(catalog: Catalog) -> None:
 
 
 def drop_unused(catalog: Catalog, things: list[Thing]) -> None:
-    """Free a revoked identity's overrides that have no instance, so that none inherits them."""
+    """Free a revoked identity's overrides that have no instance, so no instance inherits one."""
     for kind, name in things:
         service, _, instance_id = name.rpartition("/")
         if kind == OVERRIDE and (service, instance_id) in catalog.overrides.gone:

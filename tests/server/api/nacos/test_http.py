@@ -76,7 +76,7 @@ async def test_operator_values_outlive_a_restart_until_removed(world: World):
     assert host["metadata"] == {"protocol": "dubbo", "a": "b"}
     path = f"/api/v1/services/web/instances/{world.records('web')[0].instance.id}/override"
     shown = (await world.server.request(path)).json()
-    assert shown == {"weight": 5, "enabled": True, "meta": {"a": "b"}}
+    assert shown == {"weight": 5, "enabled": True, "meta": {"a": "b"}, "why": ""}
 
     await world.server.request(path, method="DELETE")
     host = await world.http("GET /v1/ns/instance", **WEB)

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
+import httpx
 import pytest
 from tests.server.api.odd_instances import INSTANCES
 from tests.system.processes.cluster import ClusterProcesses
@@ -132,6 +133,27 @@ def test_an_override_by_the_python_client_holds_until_it_is_removed(
         health_is(api, "shop", "s-1", "critical")
         client.command("no-status")
         health_is(api, "shop", "s-1", "passing")  # it registered, as its heartbeat was told to
+
+
+@pytest.mark.prove
+def test_only_an_operators_status_override_outlives_a_restart(
+    cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    urls = servers(cluster)
+    for run, status in enumerate(("UP", "UP", "OUT_OF_SERVICE")):
+        with python_client(tmp_path / f"client-{run}", urls, "shop", "s-1", "9000") as client:
+            sees(client, "shop", {"s-1": status})
+            if run == 0:
+                client.command("status OUT_OF_SERVICE")
+            else:
+                # The operator connects from an address other than the instance's.
+                transport = httpx.HTTPTransport(local_address="127.1.0.9")
+                with httpx.Client(transport=transport) as operator:
+                    url = f"{urls.split(',')[0].rstrip('/')}/apps/SHOP/s-1/status"
+                    operator.put(url, params={"value": "OUT_OF_SERVICE"}).raise_for_status()
+            health_is(api, "shop", "s-1", "draining")
+            client.leave()
+            eventually(lambda: api.instances("shop") == {})
 
 
 def test_the_java_client_says_how_it_is_and_keeps_to_deltas(

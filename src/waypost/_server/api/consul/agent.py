@@ -47,6 +47,7 @@ from waypost._protocol.health_checks import (
     agent_session,
 )
 from waypost._protocol.host_port import join_host_port, split_host_port
+from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.consul.blocking_queries import remaining
 from waypost._server.api.consul.bodies import (
     CheckForm,
@@ -503,17 +504,26 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     record = await _require_record(call, is_leaving=is_on)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
+    key, overrides = (instance.service, instance.id), call.registry.overrides
+    # A provider can only call the agent of its own machine.
+    own_addresses = instance.host, call.view().nodes.known_address(node_of(instance))
+    is_own_machine = "node" not in call.query or call.client_address in own_addresses
+    if is_on and overrides.is_from_operator(key, looks_like_provider=is_own_machine):
+        await overrides.begin_maintenance(key, reason)
+        return BufferedResponse.of()
     if is_on:
         check = Check(id=check_id, name="Service Maintenance Mode", kind="manual", notes=reason)
         await call.write([PutCheck(instance.service, instance.id, "", check, "critical")])
         return BufferedResponse.of()
+    await overrides.end_maintenance(key)
+    record = call.reads.record(*key)
     commands: list[Command] = []
-    held = call.reads.catalog.checks.own((instance.service, instance.id))
+    held = call.reads.catalog.checks.own(key)
     if any(state.check.id == check_id for state in held):
         commands.append(DropCheck(instance.service, instance.id, "", check_id))
     # A draining instance is reported to Consul clients as being in maintenance mode. Disabling
     # maintenance mode must therefore also end the drain.
-    if record.health == "draining":
+    if record.health == "draining" and not is_maintenance(record.why):
         commands.append(SetHealth(instance.service, instance.id, "passing"))
     await call.write(commands)
     return BufferedResponse.of()

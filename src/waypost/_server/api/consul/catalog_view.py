@@ -24,6 +24,7 @@ from typing import Any, Final
 from waypost._protocol.health_checks import ALIVE, CheckState, NodeEntry, NodeName
 from waypost._protocol.host_port import split_host_port
 from waypost._protocol.name_caches import name_cache
+from waypost._protocol.overrides import WHY_OPERATOR
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     Extras,
@@ -417,7 +418,7 @@ class CatalogView:
             f"{MAINTENANCE if is_drained else 'waypost:'}{service_id}",
             "Service Maintenance Mode" if is_drained else "Waypost health",
             status,
-            why if is_drained else "",
+            why.removeprefix(f"{WHY_OPERATOR}: ") if is_drained else "",
             why or declared,
             record,
         )

@@ -5,8 +5,9 @@ and ``/eureka/v2``, with or without a trailing slash. Clients depend on Eureka's
 registration returns 204 with no body, a heartbeat returns 404 if the client must register again,
 and the response is XML unless the client accepts JSON.
 
-A status override is stored as the reason for the instance's health. A registration first reads the
-latest revision of the catalog, so that it cannot undo an acknowledged override.
+An operator's status override to OUT_OF_SERVICE or DOWN is maintenance, which the catalog retains
+across restarts. Any other status override is stored as the reason for the instance's health. A
+registration first reads the latest revision of the catalog, so that it cannot undo that override.
 
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
@@ -26,6 +27,7 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from waypost._protocol.commands import Deregister, OperatorValues, SetHealth
+from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.wire import Resolve
 from waypost._server.api.eureka.catalog_view import (
     GZIP,
@@ -40,8 +42,8 @@ from waypost._server.api.http_server.app import AsgiResponse, ChunkedResponse, H
 from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_body
 from waypost._server.api.http_server.router import Route, Router, with_heads
-from waypost._server.catalog.tables.overrides import WHY_OPERATOR
 from waypost._server.interop.eureka.bodies import (
+    REASON_DOWN,
     WHY_OWN_DRAIN,
     WHY_UNKNOWN,
     InstanceInfo,
@@ -66,6 +68,10 @@ from waypost.model._limits import EUREKA_BODY_BYTES_MAX
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
 _LATEST: Final = Resolve("", consistency="linearizable")
+_MAINTENANCE_REASONS: Final = {
+    "OUT_OF_SERVICE": "Eureka status OUT_OF_SERVICE",
+    "DOWN": REASON_DOWN,
+}
 _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
 _GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
@@ -221,8 +227,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
                 await self.registry.renew(instance.service, instance.id)
                 return
         before = self._declared(instance.service, instance.id)
-        # The catalog maintains an operator's flag. A copy in the registration would outlive it.
-        override = "UNKNOWN" if before[1] == WHY_OPERATOR else override_of(*before)
+        # The catalog applies maintenance itself. A copy in the registration would outlive it.
+        override = "UNKNOWN" if is_maintenance(before[1]) else override_of(*before)
         health, why = overridden(
             info.status, info.overridden if override == "UNKNOWN" else override
         )
@@ -269,25 +275,42 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return Response()
 
     async def _override(self, request: Request, app: str, instance: str) -> AsgiResponse:
-        value = _query(request).get("value", "")
-        health, why = overriding(read_status(value, "value"))
-        await self.registry.set_health(service_of(app), id_of(instance), health, why)
+        key, query = (service_of(app), id_of(instance)), _query(request)
+        status, overrides = read_status(query.get("value", ""), "value"), self.registry.overrides
+        require(SetHealth(*key, "passing"))
+        await self.reads.make_fresh(_LATEST)
+        record = (self.reads.catalog.service(key[0]) or {}).get(key[1])
+        # Eureka's client libraries add their timestamp when they change their own status.
+        is_own = "lastDirtyTimestamp" in query or (
+            record is not None and record.instance.host == request.scope["client"][0]
+        )
+        reason = _MAINTENANCE_REASONS.get(status)
+        if reason and overrides.is_from_operator(key, looks_like_provider=is_own):
+            await overrides.begin_maintenance(key, reason)
+            return Response()
+        await self.registry.set_health(*key, *overriding(status))
+        if not reason:
+            await overrides.end_maintenance(key)
         return Response()
 
     async def _end_override(self, request: Request, app: str, instance: str) -> AsgiResponse:
-        service, own_id = service_of(app), id_of(instance)
+        key = service_of(app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
         health, why = health_of(read_status(value, "value"))
-        require(SetHealth(service, own_id, health, why))
+        require(SetHealth(*key, health, why))
         await self.reads.make_fresh(_LATEST)
-        record = self.reads.record(service, own_id)
-        if override_of(*self.reads.catalog.declared(record)) != "UNKNOWN":
-            await self.registry.set_health(service, own_id, health, why)
+        record = self.reads.record(*key)
+        declared = self.reads.catalog.declared(record)
+        # Only a Eureka client would register again to replace the status UNKNOWN.
+        keeps_health = is_maintenance(declared[1]) and not dirty_ms_of(record)
+        if override_of(*declared) != "UNKNOWN" and not keeps_health:
+            await self.registry.set_health(*key, health, why)
+        await self.registry.overrides.end_maintenance(key)
         return Response()
 
     async def _merge_metadata(self, request: Request, app: str, instance: str) -> AsgiResponse:
-        pairs = own_meta(_query(request))
-        await self.registry.override(service_of(app), id_of(instance), OperatorValues(meta=pairs))
+        values = OperatorValues(meta=own_meta(_query(request)))
+        await self.registry.overrides.change(service_of(app), id_of(instance), values)
         return Response()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:

@@ -320,7 +320,7 @@ class NacosApi(HttpApi[_Route]):
         weight = None if given.weight is None else min(given.weight, float(WEIGHT_MAX))
         values = OperatorValues(weight, enabled, meta_of(host.metadata))
         # As in Nacos, the metadata replaces the operator's earlier pairs, but not the provider's.
-        await self.registry.override(*key, values, ("meta",) if given.metadata else ())
+        await self.registry.overrides.change(*key, values, ("meta",) if given.metadata else ())
         return "ok"
 
     async def _change_metadata(self, given: NacosParameters) -> object:
@@ -338,7 +338,7 @@ class NacosApi(HttpApi[_Route]):
             else:
                 values, reset = OperatorValues(meta=pairs), ()
             try:
-                await self.registry.override(*key, values, reset)
+                await self.registry.overrides.change(*key, values, reset)
             except (UnknownInstance, UnknownService):
                 continue  # The instance was removed meanwhile.
             kind = "ephemeral" if host.ephemeral else "persist"

@@ -33,6 +33,7 @@ from waypost._protocol.commands import (
     DropNode,
     Origin,
     Outcome,
+    Override,
     PutCheck,
     PutNode,
     Register,
@@ -58,6 +59,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.agents import RUN_AGENT
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
+from waypost._server.registry.operations.overrides import validate_override
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost._server.registry.views.interface import ReadView
@@ -348,6 +350,13 @@ class RequestHandler:
                 is_registering = True
                 validate_check_command(command)
                 commands[place] = self._check_command(command)
+            elif isinstance(command, Override):
+                is_registering = True
+                commands[place] = override = _with_canonical_service(command)
+                # A validation error can reveal the instance's metadata, so check the grant first.
+                if self._principal is not None:
+                    self._principal.require([override])
+                validate_override(catalog, override)
             else:
                 commands[place] = _with_canonical_service(command)
                 validate_instance_id(command.id)
@@ -489,6 +498,8 @@ class RequestHandler:
                 return msgspec.json.encode(await self._reads.at_site(request.site).list_from())
             case "keys":
                 return msgspec.json.encode(await self._texts_under(request.prefix))
+            case "overrides":
+                return msgspec.json.encode(await self._registry.overrides.listed(request.service))
             case "overview":
                 return msgspec.json.encode(
                     await diagnostics.overview(self._registry.status(), request.limit)
@@ -847,7 +858,9 @@ class RequestHandler:
 
 
 _Request = TypeVar("_Request", bound=msgspec.Struct)
-_Command = TypeVar("_Command", bound=Deregister | SetHealth | PutCheck | DropCheck | ReportCheck)
+_Command = TypeVar(
+    "_Command", bound=Deregister | SetHealth | Override | PutCheck | DropCheck | ReportCheck
+)
 
 
 def _with_canonical_service(command: _Command) -> _Command:

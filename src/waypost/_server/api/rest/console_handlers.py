@@ -67,6 +67,14 @@ class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None = None
     enabled: bool | None = None
     meta: dict[str, str] = {}
+    why: str = ""
+    """The reason why ``enabled`` is false."""
+
+
+class MaintenanceBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The reason for an instance's maintenance."""
+
+    why: str = ""
 
 
 class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -187,20 +195,37 @@ async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
-    values = OperatorValues(body.weight)
+    return await _override(call, OperatorValues(body.weight), "weight")
+
+
+async def begin_maintenance(call: Call, body: MaintenanceBody) -> Response:
+    return await _override(call, OperatorValues(enabled=False, why=body.why))
+
+
+async def end_maintenance(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await _override(call, OperatorValues(), "enabled")
+
+
+async def _override(call: Call, values: OperatorValues, *reset: OverrideField) -> Response:
+    revision = await call.registry.overrides.change(call.service, call.id, values, reset)
+    return json_response(Done(revision))
+
+
+async def list_overrides(call: Call, body: None) -> Response:  # noqa: ARG001
+    service = call.query.one("service")
     return json_response(
-        Done(await call.registry.override(call.service, call.id, values, ("weight",)))
+        await call.registry.overrides.listed(service and validate_service(service))
     )
 
 
 async def get_override(call: Call, body: None) -> Response:  # noqa: ARG001
-    values = call.registry.override_of(call.service, call.id)
-    return json_response(OverrideBody(values.weight, values.enabled, values.meta))
+    values = call.registry.overrides.values_of(call.service, call.id)
+    return json_response(OverrideBody(values.weight, values.enabled, values.meta, values.why))
 
 
 async def put_override(call: Call, body: OverrideBody) -> Response:
-    values, fields = OperatorValues(body.weight, body.enabled, body.meta), get_args(OverrideField)
-    return json_response(Done(await call.registry.override(call.service, call.id, values, fields)))
+    values = OperatorValues(body.weight, body.enabled, body.meta, body.why)
+    return await _override(call, values, *get_args(OverrideField))
 
 
 async def drop_override(call: Call, body: None) -> Response:  # noqa: ARG001

@@ -7,6 +7,7 @@ from typing import Final
 
 from waypost._protocol.diagnostics import Overview, PastChanges
 from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
+from waypost._protocol.overrides import OverrideList
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import handlers
@@ -152,6 +153,29 @@ _CONSOLE_OPERATIONS: Final = (
         summary="Set the weight of an instance",
         body=console.WeightBody,
         responses={200: Done},
+    ),
+    Operation(
+        method="PUT",
+        path=f"{_INSTANCE}/maintenance",
+        handler=console.begin_maintenance,
+        summary="Put an instance into maintenance",
+        body=console.MaintenanceBody,
+        is_body_optional=True,
+        responses={200: Done},
+    ),
+    Operation(
+        method="DELETE",
+        path=f"{_INSTANCE}/maintenance",
+        handler=console.end_maintenance,
+        summary="End the maintenance of an instance",
+        responses={200: Done},
+    ),
+    _read(
+        "/api/v1/overrides",
+        console.list_overrides,
+        "List the values that operators have set for instances",
+        OverrideList,
+        Parameter("service", "Only include the instances of this service."),
     ),
     Operation(
         method="GET",

@@ -6,10 +6,10 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.commands import WHY_NOT_ENABLED, OperatorValues, Override, Register
+from waypost._protocol.overrides import maintenance_why
 from waypost._server.catalog.overlay import overlay
 from waypost.model import InstanceKey
 
-WHY_OPERATOR: Final = "disabled by an operator"
 NO_VALUES: Final = OperatorValues()
 
 
@@ -51,10 +51,12 @@ class OverrideTable:
         defaults = {field: getattr(NO_VALUES, field) for field in command.reset}
         held = replace(self.values_of((command.service, command.id)), **defaults)
         given = command.values
+        flag = held if given.enabled is None else given
         return OperatorValues(
             held.weight if given.weight is None else given.weight,
-            held.enabled if given.enabled is None else given.enabled,
+            flag.enabled,
             held.meta | given.meta,
+            flag.why if flag.enabled is False else "",
         )
 
 
@@ -63,7 +65,7 @@ def overridden(provided: Register, values: OperatorValues) -> Register:
     instance, health, why = provided.instance, provided.health, provided.why
     weight = instance.weight if values.weight is None else values.weight
     if values.enabled is False:
-        health, why = "draining", WHY_OPERATOR
+        health, why = "draining", maintenance_why(values.why)
     elif values.enabled and (health, why) == ("draining", WHY_NOT_ENABLED):
         # Any other drain stays in effect, because its provider may be shutting down.
         health, why = "passing", ""

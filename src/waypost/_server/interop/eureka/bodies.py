@@ -33,6 +33,7 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.overrides import maintenance_why
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost.errors import Invalid, none_of
 from waypost.model import NO_PORT, Health, Instance, Record, validate_instance
@@ -124,6 +125,9 @@ _LONG_MAX: Final = 2**63 - 1
 _PORT_MAX: Final = 65_535
 """The largest TCP port."""
 _OVERRIDE: Final = "override: "
+REASON_DOWN: Final = "Eureka status DOWN"
+"""The reason for a maintenance that Eureka clients see as DOWN instead of OUT_OF_SERVICE."""
+_WHY_DOWN: Final = maintenance_why(REASON_DOWN)
 WHY_UNKNOWN: Final = "status UNKNOWN"
 WHY_OWN_DRAIN: Final = "registered as OUT_OF_SERVICE"
 
@@ -382,6 +386,8 @@ def override_of(health: Health, why: str) -> Status:
     for status in STATUSES:
         if why == _OVERRIDE + status:
             return status
+    if why == _WHY_DOWN:
+        return "DOWN"
     is_drained = health == "draining" and why != WHY_OWN_DRAIN
     return "OUT_OF_SERVICE" if is_drained else "UNKNOWN"
 
@@ -390,7 +396,7 @@ def status_of(record: Record, *, is_resolvable: bool) -> Status:
     """Return the Eureka status that consumers see for an instance."""
     if record.health == "critical" and record.why == WHY_UNKNOWN:
         return "UNKNOWN"
-    status = _STATUSES[record.health]
+    status = "DOWN" if record.why == _WHY_DOWN else _STATUSES[record.health]
     if status == "UP" and not is_resolvable:
         return "OUT_OF_SERVICE" if record.instance.weight == 0 else "DOWN"
     return status

@@ -338,8 +338,13 @@ def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
         fields["operations"] = [_describe(each, 0) for each in command.operations]
     elif isinstance(command, Override):
         values = command.values  # Metadata values may contain secrets, so log only the keys.
-        named = {"weight": values.weight, "enabled": values.enabled, "meta": [*values.meta] or None}
-        named["reset"] = [*command.reset] or None
+        named = {
+            "weight": values.weight,
+            "enabled": values.enabled,
+            "why": values.why or None,
+            "meta": [*values.meta] or None,
+            "reset": [*command.reset] or None,
+        }
         fields |= {field: value for field, value in named.items() if value is not None}
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code

@@ -23,16 +23,13 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     Detach,
-    OperatorValues,
-    Override,
-    OverrideField,
     Register,
     RegisterChecked,
     SetHealth,
     encode_part,
 )
 from waypost._protocol.health_checks import Check
-from waypost._protocol.versions import V3
+from waypost._protocol.overrides import refuse_undrain_in_maintenance
 from waypost._protocol.wire import (
     ClusterRequest,
     ClusterState,
@@ -44,7 +41,6 @@ from waypost._protocol.wire import (
     Verified,
 )
 from waypost._server.catalog.instances import ASSIGNED_MAX
-from waypost._server.catalog.tables.overrides import overridden
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
@@ -69,6 +65,7 @@ from waypost._server.registry.operations.incarnations import (
     with_new_incarnation,
 )
 from waypost._server.registry.operations.keys import KeyOperations
+from waypost._server.registry.operations.overrides import OverrideOperations
 from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
@@ -82,7 +79,6 @@ from waypost._server.registry.writes.validation import validate_sizes
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import (
     Denied,
-    Invalid,
     Rejected,
     Superseded,
     Unavailable,
@@ -91,23 +87,15 @@ from waypost.errors import (
     UnknownSession,
 )
 from waypost.model import (
-    AS_OF_KEY,
-    NACOS_NAME_KEY,
-    NO_PORT,
-    NOTES_KEY,
-    SITE_KEY,
     Attachment,
     Health,
     Instance,
     InstanceKey,
     Revision,
-    validate_instance,
 )
 from waypost.model._limits import ITEMS_MAX
 
 _LEAVING: Final = frozenset((Deregister, Detach))
-_RESERVED_KEYS: Final = frozenset((AS_OF_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KEY))
-"""The metadata keys that hold the registry's own data, which an operator may not override."""
 
 
 class Registered(msgspec.Struct, frozen=True, gc=False):
@@ -146,6 +134,7 @@ class NodeRegistry:
         self.report_check = checks.report_check
         self.put_node, self.drop_node = checks.put_node, checks.drop_node
         self.agents = AgentOperations(node, checks, self.write, partial(write_for, node, None))
+        self.overrides = OverrideOperations(node, self.write, self.withdraw, self._visible)
         self.keys = KeyOperations(node, self.write, self._visible)
         self.diagnostics = Diagnostics(node, self._visible)
 
@@ -312,48 +301,6 @@ class NodeRegistry:
         unwrap(done.outcomes[0])
         return done.revision
 
-    async def override(
-        self,
-        service: str,
-        instance_id: str,
-        values: OperatorValues,
-        reset: tuple[OverrideField, ...] = (),
-    ) -> Revision:
-        """Set an operator's values above the provider's, after removing the fields in ``reset``.
-
-        Before cluster version 3, the values last only until the instance is registered again.
-        """
-        command = Override(service, instance_id, values, reset)
-        require(command)
-        await self._node.barrier()
-        if reserved := _RESERVED_KEYS.intersection(values.meta):
-            raise Invalid(
-                f"The metadata key {min(reserved)!r} is reserved. Use another key.", field="meta"
-            )
-        catalog = self._node.catalog
-        record = (catalog.service(service) or {}).get(instance_id)
-        if record is None:
-            provided = Register(Instance(service, instance_id, "localhost", NO_PORT))
-        else:
-            provided = Register(record.instance, record.session, *catalog.declared(record))
-        shown = overridden(provided, values)
-        validate_instance(shown.instance)
-        commands: list[Command] = [command]
-        if catalog.version < V3:
-            if record is None and (values.weight == 0 or values.enabled is False):
-                await self.withdraw([(service, instance_id)])
-            self._visible().record(service, instance_id)
-            commands = _amending(provided, shown, command)
-        done = await self.write(commands)
-        for outcome in done.outcomes:
-            unwrap(outcome)
-        return done.revision
-
-    def override_of(self, service: str, instance_id: str) -> OperatorValues:
-        """Return an operator's values for an instance, which may have been removed recently."""
-        require_request(wire.RESOLVE, "resolve", service)
-        return self._node.catalog.overrides.values_of((service, instance_id))
-
     async def drain(
         self, service: str, instance_id: str, deadline_ms: int, incarnation: int = 0
     ) -> Drained:
@@ -378,12 +325,18 @@ class NodeRegistry:
         return Drained(revision, watchers + watchers_there, unseen + unseen_there)
 
     async def undrain(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
-        """Mark a draining instance as passing again. Do nothing if it is not draining."""
+        """Mark a draining instance as passing again. Do nothing if it is not draining.
+
+        Raises:
+            Rejected: The instance is in maintenance.
+        """
         require(SetHealth(service, instance_id, "passing"))
         await self._node.barrier()
         validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
-        if self._visible().record(service, instance_id).health != "draining":
+        record = self._visible().record(service, instance_id)
+        if record.health != "draining":
             return self._node.revision
+        refuse_undrain_in_maintenance(record)
         return await self.set_health(service, instance_id, "passing")
 
     async def write(self, commands: list[Command]) -> Outcomes:
@@ -506,18 +459,6 @@ async def write_for(node: Node, principal: Principal | None, commands: list[Comm
     else:
         principal.offer(commands, node.awaited, request_id, None, PROTOCOL.get())
     return await done
-
-
-def _amending(held: Register, shown: Register, command: Override) -> list[Command]:
-    """Return commands that change a record directly, for cluster versions without overrides."""
-    instance, health, why = shown.instance, shown.health, shown.why
-    if "weight" in command.reset:
-        instance = msgspec.structs.replace(instance, weight=command.values.weight)
-    if command.values.enabled and health == "draining":
-        health, why = "passing", ""
-    register = Register(instance, held.session, health, why)
-    set_health = SetHealth(command.service, command.id, health, why)
-    return [set_health] if instance == held.instance else [register, set_health]
 
 
 def _lease_of(service: str, instance_id: str) -> str:

@@ -6,7 +6,8 @@ import { pageOfChanges } from "./history.js";
 import { addressOf, badge, button, card, confirm, serviceLink, stateOf, table } from "./parts.js";
 import { t } from "./words.js";
 
-const MAINTENANCE = "maintenance";
+// The start of an instance's reason while it is in maintenance (see _protocol/overrides.py).
+const WHY_OPERATOR = "disabled by an operator";
 
 export const title = () => place().id;
 
@@ -33,7 +34,7 @@ export async function show({ service, id, before }) {
   return [
     heading,
     h("p", badge(stateOf(instance)), instance.why),
-    h("div.row", actions(instance, checks, `api/v1/${path}`)),
+    h("div.row", actions(instance, `api/v1/${path}`)),
     h(
       "div.columns",
       h(
@@ -74,12 +75,12 @@ function details(instance) {
   );
 }
 
-function actions({ id, incarnation, health, weight }, checks, path) {
+function actions({ id, incarnation, health, weight, why }, path) {
   const action = (label, effect, act, fields = () => []) =>
     button(label, () => confirm(label, id, effect, act, ...fields()));
   // Pin the incarnation, so that an action cannot affect a newer process with the same id.
   const incarnationQuery = `?incarnation=${incarnation}`;
-  const check = `${path}/checks/${MAINTENANCE}${incarnationQuery}`;
+  const isInMaintenance = why.startsWith(WHY_OPERATOR);
   const comesBack = t(
     "The instance will receive calls again if it is healthy.",
     "只要实例健康，消费者就会重新向它发起调用。",
@@ -92,7 +93,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
       `已摘流，${watchers} 个订阅者中 ${seen} 个已确认。`,
     );
   }
-  return [
+  const drainOrUndrain =
     health === "draining"
       ? action(t("Undrain", "恢复流量"), comesBack, () => send("POST", `${path}/undrain${incarnationQuery}`))
       : action(
@@ -102,7 +103,9 @@ function actions({ id, incarnation, health, weight }, checks, path) {
             "它将不再接收新调用，进行中的调用不受影响。此操作可以撤销。",
           ),
           drain,
-        ),
+        );
+  return [
+    isInMaintenance ? [] : drainOrUndrain,
     action(
       t("Set weight", "设置权重"),
       t(
@@ -118,16 +121,16 @@ function actions({ id, incarnation, health, weight }, checks, path) {
         ),
       ],
     ),
-    checks.some((each) => each.id === MAINTENANCE)
-      ? action(t("End maintenance", "结束维护"), comesBack, () => send("DELETE", check))
+    isInMaintenance
+      ? action(t("End maintenance", "结束维护"), comesBack, () => send("DELETE", `${path}/maintenance`))
       : action(
           t("Begin maintenance", "进入维护"),
           t(
-            "This adds a failing health check, so the instance receives no calls until you end maintenance or its checks are registered again.",
-            "实例会多出一项不通过的检查，因而不再接收调用，直到你结束维护或检查被重新注册。",
+            "The instance will receive no new calls until you end maintenance, even if its provider restarts.",
+            "实例将不再接收新调用，直到你结束维护。提供者重启后仍然有效。",
           ),
-          ({ notes }) => send("PUT", check, { kind: "manual", status: "critical", notes }),
-          () => [h("label", t("Reason", "原因"), h("input", { name: "notes" }))],
+          (form) => send("PUT", `${path}/maintenance`, { why: form.why }),
+          () => [h("label", t("Reason", "原因"), h("input", { name: "why" }))],
         ),
     action(
       t("Deregister", "注销"),
