@@ -71,6 +71,7 @@ OVER_HTTP: dict[str, Any] = {
     f"GET {AGENT}/health/service/id/one?node=big": None,
     f"PUT {AGENT}/check/deregister/c?node=big": None,
     f"PUT {AGENT}/service/maintenance/one?node=big&enable=true": None,
+    f"PUT {AGENT}/service/maintenance/one?node=big&enable=false": None,
     f"PUT {AGENT}/service/deregister/one?node=big": None,
     f"PUT {AGENT}/maintenance?node=small&enable=true": None,
     f"PUT {AGENT}/maintenance?node=small&enable=false": None,
