@@ -156,6 +156,22 @@ async def test_removal_by_an_operator_is_not_undone(
         assert services(empty) == ["kept"]
 
 
+async def test_maintenance_that_has_ended_is_not_repeated(
+    server: Mounted, wire: Wire, agent: RunningAgent
+) -> None:
+    for name in ("ended", "lasting"):
+        await agent.register(name)
+        await agent.put(f"agent/service/maintenance/{name}?enable=true")
+    await server.request("/v1/agent/service/maintenance/ended?enable=false&node=m1", method="PUT")
+    await until_reconciled(agent)
+
+    async with mounted() as empty:
+        await cut(wire, agent)
+        wire.switch(empty.server.native_address)
+        await agent.until_in_sync()
+        assert list(await statuses(empty)) == ["_service_maintenance:lasting"]
+
+
 async def test_data_directory_keeps_registrations_across_a_restart(
     server: Mounted, tmp_path: Path
 ) -> None:

@@ -29,6 +29,7 @@ from waypost._server.api.consul.bodies import (
     read_check,
     wanted,
 )
+from waypost._server.api.consul.catalog_view import MAINTENANCE
 from waypost._server.api.consul.names import qualified_id
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import CorruptData, Overloaded
@@ -224,10 +225,12 @@ class Journal:
                 is_needed = not entry.has_expired(listed)
             elif entry.kind == "check":
                 is_needed = entry.id in listed.ttls_ms
-            elif entry.id:
-                is_needed = bool({entry.id, qualified_id(entry.id, self._name)} & instances)
+            elif entry.kind == "maintenance":
+                # An operator's maintenance has no check. It is stored as an override instead.
+                check_id = MAINTENANCE + entry.id if entry.id else NODE_MAINTENANCE
+                is_needed = check_id in listed.ttls_ms
             else:
-                is_needed = NODE_MAINTENANCE in listed.ttls_ms
+                is_needed = bool({entry.id, qualified_id(entry.id, self._name)} & instances)
             if not is_needed:
                 self.drop(entry)
 
