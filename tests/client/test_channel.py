@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
 
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, attaches, registers_all, scripted
@@ -151,6 +152,37 @@ async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
         nodes[0].peer.send(wire.STATE, frame_id, "the last answer")
         assert wire.decode_text(await task) == "the last answer"
         assert await first.closed == "switched to another node"
+
+
+async def test_repeated_requests_to_leave_do_not_multiply_the_attempts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("waypost._client.channel.MOVE_WITHIN_S", 0)
+    monkeypatch.setattr("waypost._client.channel.STILL_HERE_S", 600)
+    attempts = asyncio.Queue[None]()
+
+    async def fail(*_: object, **__: object) -> Connection:
+        attempts.put_nowait(None)
+        raise Unavailable("No other node is available.")
+
+    loop, timers = asyncio.get_running_loop(), list[asyncio.TimerHandle]()
+    call_later = loop.call_later
+
+    def record(delay_s: float, *args: Any, **options: Any) -> asyncio.TimerHandle:
+        timer = call_later(delay_s, *args, **options)
+        if delay_s >= 600:
+            timers.append(timer)
+        return timer
+
+    async with scenario(2) as (channel, ear, nodes):
+        await ear.received.get()
+        monkeypatch.setattr(channel, "elsewhere", fail)
+        monkeypatch.setattr(loop, "call_later", record)
+        for _ in range(3):
+            nodes[0].peer.send(wire.GOING, 0)
+            await attempts.get()
+
+        assert [timer.cancelled() for timer in timers] == [True, True, False]
 
 
 async def test_closing_during_a_failover_closes_both_connections() -> None:

@@ -88,6 +88,7 @@ class Channel:
         self._is_static = options.static is not None
         self._random = random
         self._spreading: asyncio.TimerHandle | None = None
+        self._trying_again: asyncio.TimerHandle | None = None
         self._retiring: set[Connection] = set()
         """The earlier connections that are still open after a failover."""
         self._token_warning: asyncio.TimerHandle | None = None
@@ -257,7 +258,10 @@ class Channel:
             if successor is None:
                 if self.has_choice and connection.is_going_away:
                     wait_s = STILL_HERE_S * (0.5 + self._random())
-                    self._loop.call_later(wait_s, self._still_here, connection)
+                    # A node without a quorum repeats its request, so keep only one timer.
+                    if self._trying_again is not None:
+                        self._trying_again.cancel()
+                    self._trying_again = self._loop.call_later(wait_s, self._still_here, connection)
             else:
                 self._use(successor)
                 self._hand_over(connection, successor)
