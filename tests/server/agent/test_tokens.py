@@ -126,3 +126,16 @@ async def test_revoked_agent_stops_serving(server: Mounted, agent: RunningAgent)
 
     assert "token is unknown" in (await agent.get("health/service/web", 500)).text
     await agent.register("web", 500)
+
+
+async def test_token_that_adds_a_check_to_the_machine_can_update_and_remove_it(
+    server: Mounted, agent: RunningAgent
+) -> None:
+    token = await allow(server.server, "monitor", register=(), resolve=(), agent=("m1",))
+    other = await agent_token(server.server, "m2")
+    await agent.put("agent/check/register", {"Name": "disk", "TTL": "10m"}, token=token)
+
+    for verb in ("pass", "deregister"):
+        await agent.put(f"agent/check/{verb}/disk", status=404)
+        await agent.put(f"agent/check/{verb}/disk", status=404, token=other)
+        await agent.put(f"agent/check/{verb}/disk", token=token)

@@ -154,7 +154,13 @@ class Agent:
 
     def find_own_check(self, check_id: str) -> CheckState | None:
         """Return the check with this id on the node if the client may change it, or None."""
-        return own_check(self._call.reads.catalog, self.node, check_id)
+        catalog = self._call.reads.catalog
+        # An agent's token may change the checks of its own node, but not those of all nodes.
+        if is_allowed(DropNode(self.node)):
+            return catalog.check_on(
+                self.node, check_id, lambda name: not name or catalog.shows_checks(name)
+            )
+        return own_check(catalog, self.node, check_id)
 
     def named(self, name: str) -> list[Record]:
         """Return the instances of the named service that run on this node.
