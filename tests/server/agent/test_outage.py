@@ -10,6 +10,8 @@ from tests.server.api.mounted import Mounted, mounted
 
 from waypost._server.agent import journal
 from waypost._server.agent.journal import FILE
+from waypost._server.agent.tunnels import NotSent, Request
+from waypost._server.listeners import HttpListener
 from waypost.errors import CorruptData
 
 TTL = {"TTL": "10m"}
@@ -229,7 +231,7 @@ async def test_updates_of_unknown_checks_do_not_prolong_an_outage(
 async def test_growing_registration_counts_toward_the_journal_limit(
     agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal, "BYTES_MAX", 1_000)
+    monkeypatch.setattr(journal, "BYTES_MAX", 2_000)
     await agent.register("web")
     await agent.register("web")
     await agent.register("web", 429, Meta={"key": "x" * 500})
@@ -238,7 +240,71 @@ async def test_growing_registration_counts_toward_the_journal_limit(
 async def test_rotated_tokens_do_not_fill_the_journal(
     agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal, "BYTES_MAX", 3_000)
+    monkeypatch.setattr(journal, "BYTES_MAX", 4_000)
     for number in range(5):
         await agent.register("web", token=f"token-{number}", Check=TTL)
         await agent.put("agent/check/pass/service:web", token=f"token-{number}")
+
+
+async def test_one_token_cannot_fill_the_journal(
+    agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "BYTES_MAX", 5_000)
+    for number in range(10):
+        body = {"Name": "greedy", "ID": f"greedy-{number}"}
+        response = await agent.client.put("agent/service/register?token=greedy", json=body)
+
+    assert response.status_code == 429
+    await agent.register("web", token="modest")
+
+
+async def test_restored_backup_does_not_bring_back_what_was_removed(
+    wire: Wire, agent: RunningAgent
+) -> None:
+    async def fill(there: RunningAgent) -> None:
+        await there.register("kept")
+        await there.register("removed")
+        await there.put("agent/check/register", TTL | {"Name": "removed", "ServiceID": "kept"})
+        await there.put("agent/maintenance?enable=true")
+        await there.put("agent/service/maintenance/kept?enable=true")
+
+    await fill(agent)
+    await agent.put("agent/service/deregister/removed")
+    await agent.put("agent/check/deregister/removed")
+    await agent.put("agent/maintenance?enable=false")
+    await agent.put("agent/service/maintenance/kept?enable=false")
+    await until_reconciled(agent)
+
+    async with mounted() as restored:
+        async with running(restored.server.native_address) as earlier:
+            await fill(earlier)
+        await cut(wire, agent)
+        wire.switch(restored.server.native_address)
+        await agent.until_in_sync()
+        assert (services(restored), await statuses(restored)) == (["kept"], {})
+
+
+async def test_old_removals_do_not_fill_the_journal(
+    agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal, "REMOVALS_BYTES_MAX", 1_000)
+    for number in range(10):
+        await agent.register("job", ID=f"job-{number}")
+        await agent.put(f"agent/service/deregister/job-{number}")
+
+    await until(lambda: list(agent.agent._journal._entries) == [("service", "job-9", "")])
+
+
+async def test_write_that_crosses_the_shutdown_of_its_node_is_safe_to_repeat(
+    server: Mounted,
+) -> None:
+    listener = server.server.listener(HttpListener)
+    assert listener is not None
+    async with running(server.server.native_address) as agent:
+        await agent.get("status/leader")
+        for connection in list(listener.server.connections):
+            connection.close()
+
+        with pytest.raises(NotSent):
+            await agent.agent.session.send(Request("PUT", b"/v1/kv/key"))
+        await agent.get("kv/key", 404)

@@ -3,7 +3,8 @@
 The journal holds the latest request about each service, check and maintenance flag. A request is
 *pending* if the registry has not confirmed it: it arrived during an outage, or the registry has
 since lost the agent's session. A confirmed request is forgotten once the catalog no longer lists
-its subject, so the agent does not undo a removal by an operator or by a failing check.
+its subject, so the agent does not undo a removal by an operator or by a failing check. The latest
+removals are kept, because a restored backup brings back what they removed.
 
 Each request is repeated with the token that it arrived with, so the agent's token needs no grant
 for any service.
@@ -31,12 +32,15 @@ from waypost._server.api.consul.bodies import (
 )
 from waypost._server.api.consul.catalog_view import MAINTENANCE
 from waypost._server.api.consul.names import qualified_id
+from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import CorruptData, Overloaded
 
 FILE: Final = "registrations"
-BYTES_MAX: Final = 8 << 20
-"""The maximum size of the journal, which fits about 10,000 ordinary registrations."""
+BYTES_MAX: Final = 16 << 20
+"""The maximum size of the journal. One token may use half, or about 10,000 registrations."""
+REMOVALS_BYTES_MAX: Final = 256 << 10
+"""The space for confirmed removals, which fits about 400. Containers rarely reuse their ids."""
 _ENTRY_BYTES: Final = 512
 """The approximate memory that an entry uses in addition to its request."""
 
@@ -61,6 +65,7 @@ class Entry(msgspec.Struct):
     """The id of the service or check, or "" for the maintenance flag of the whole machine."""
     request: Request
     is_removal: bool = False
+    """True if the request deregisters its subject, or ends its maintenance."""
     is_inline: bool = False
     """True if the request removes a check that was registered together with its service."""
     is_pending: bool = True
@@ -104,10 +109,26 @@ def entry_of(path: str, request: Request) -> Entry | None:
         form = decode(request.body, CheckForm)
         return Entry("check", form.checkid or form.id or form.name, request)
     if path == "maintenance":
-        return Entry("maintenance", "", request)
+        return _maintenance("", request)
     noun, verb, subject, *_ = [*path.split("/", 2), "", ""]
     kind = _KINDS_BY_PATH.get(f"{noun}/{verb}")
-    return Entry(kind, subject, request, verb == "deregister") if kind and subject else None
+    if not (kind and subject):
+        return None
+    if kind == "maintenance":
+        return _maintenance(subject, request)
+    if kind == "status":
+        return Entry(kind, subject, request)
+    return Entry(kind, subject, _without_body(request), is_removal=True)
+
+
+def _maintenance(service_id: str, request: Request) -> Entry:
+    is_on = ConsulQuery(request.target.partition(b"?")[2], {}).is_set("enable")
+    return Entry("maintenance", service_id, _without_body(request), is_removal=not is_on)
+
+
+def _without_body(request: Request) -> Request:
+    """Drop a body that the registry ignores, because a removal is kept even in a full journal."""
+    return msgspec.structs.replace(request, body=b"")
 
 
 def validate_checks(entry: Entry) -> None:
@@ -161,11 +182,19 @@ class Journal:
         return self._changed > mark
 
     def require_room(self, entry: Entry) -> None:
-        """Raise ``Overloaded`` if the journal cannot take an entry."""
-        others = (each for each in self._entries.values() if each.key != entry.key)
-        if entry.size + sum(each.size for each in others) > BYTES_MAX:
+        """Raise ``Overloaded`` if the journal cannot take an entry.
+
+        A token may hold only as much as remains free, so one client cannot lock out the others.
+        """
+        before = self._entries.get(entry.key)
+        if before is not None and entry.size <= before.size:
+            return
+        after = [entry, *(each for each in self._entries.values() if each is not before)]
+        own = sum(each.size for each in after if each.request.token == entry.request.token)
+        if own > BYTES_MAX - sum(each.size for each in after):
             raise Overloaded(
-                f"This agent holds {BYTES_MAX} bytes of registrations. Deregister some services."
+                "This agent has no room for more registrations with this token. Deregister some "
+                "services."
             )
 
     def add(self, entry: Entry) -> None:
@@ -207,30 +236,38 @@ class Journal:
 
     def reconcile(self, session: str, listed: AgentEntries, mark: int) -> None:
         """Compare the journal with the catalog, which was read after position ``mark``."""
+        entries, instances = list(self._entries.values()), set(listed.instances)
+
+        def is_listed(entry: Entry) -> bool:
+            if entry.kind == "check":
+                return entry.id in listed.ttls_ms
+            if entry.kind == "maintenance":
+                # An operator's maintenance has no check. It is stored as an override instead.
+                return (MAINTENANCE + entry.id if entry.id else NODE_MAINTENANCE) in listed.ttls_ms
+            return not instances.isdisjoint((entry.id, qualified_id(entry.id, self._name)))
+
         if session != self._session:
             self._session, self._is_saved = session, False
-            for entry in self._entries.values():
-                entry.is_pending = True
+            added = {(e.kind, e.id) for e in entries if not e.is_removal}
+            for entry in entries:
+                may_return = entry.is_inline or (entry.kind, entry.id) in added
+                entry.is_pending |= not entry.is_removal or may_return or is_listed(entry)
             return
-        entries, instances = list(self._entries.values()), set(listed.instances)
         owners = {e.request.token for e in entries if e.kind == "service" and not e.is_removal}
-        for entry in entries:
+        removals_bytes = 0
+        for entry in reversed(entries):
             if entry.is_pending or entry.confirmed > mark:
                 continue
-            if entry.is_removal:
-                # Repeating an earlier registration would bring back a check that came with it.
-                is_needed = entry.is_inline and entry.request.token in owners
-                is_needed &= entry.id not in listed.ttls_ms
-            elif entry.kind == "status":
+            if entry.kind == "status":
                 is_needed = not entry.has_expired(listed)
-            elif entry.kind == "check":
-                is_needed = entry.id in listed.ttls_ms
-            elif entry.kind == "maintenance":
-                # An operator's maintenance has no check. It is stored as an override instead.
-                check_id = MAINTENANCE + entry.id if entry.id else NODE_MAINTENANCE
-                is_needed = check_id in listed.ttls_ms
+            elif not entry.is_removal:
+                is_needed = is_listed(entry)
+            elif entry.is_inline and entry.request.token in owners:
+                # Repeating an earlier registration would bring back a check that came with it.
+                is_needed = not is_listed(entry)
             else:
-                is_needed = bool({entry.id, qualified_id(entry.id, self._name)} & instances)
+                removals_bytes += entry.size
+                is_needed = not is_listed(entry) and removals_bytes <= REMOVALS_BYTES_MAX
             if not is_needed:
                 self.drop(entry)
 

@@ -6,6 +6,7 @@ has a minimal HTTP/1.1 client. Each request in progress has its own connection.
 """
 
 import asyncio
+from http import HTTPStatus
 from typing import Final, cast
 
 import httptools
@@ -64,7 +65,7 @@ class Tunnels:
         """Send a request with a token, and return the response.
 
         Raises:
-            NotSent: No connection could be opened.
+            NotSent: No connection could be opened, or the node closed it before the request.
             TimedOut: The connection closed before the response, so the outcome is unknown.
         """
         tunnel = self._take_idle() or _Tunnel()
@@ -175,7 +176,10 @@ class _Tunnel(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
-        self._finish(BufferedResponse(status, self._headers, b"".join(self._body)))
+        if status == HTTPStatus.MISDIRECTED_REQUEST:
+            self._finish(NotSent("The node is shutting down."))
+        else:
+            self._finish(BufferedResponse(status, self._headers, b"".join(self._body)))
         self._headers, self._body = [], []
         if not self._parser.should_keep_alive():
             self.abort()

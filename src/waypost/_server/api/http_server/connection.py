@@ -70,6 +70,10 @@ Ordinary requests and blocking queries are smaller.
 """
 _QUEUED_BYTES: Final = 2_048
 """The approximate memory that a small request uses while it waits for an earlier one."""
+_NOT_READ: Final = (
+    b"HTTP/1.1 421 Misdirected Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+)
+"""Tells an agent that a request that crosses the closing of its connection is safe to repeat."""
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
 
@@ -184,8 +188,12 @@ class HttpConnection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection unless a request is in progress."""
-        if self._transport is not None and not self._exchanges:
-            self._transport.close()
+        transport = self._transport
+        if transport is not None and not self._exchanges and not transport.is_closing():
+            if self._common["agent"] is not None:
+                self._is_discarding = True
+                transport.write(_NOT_READ)
+            transport.close()
 
     def abort(self) -> None:
         if self._transport is not None:
