@@ -13,6 +13,7 @@ growth    the cost of every API operation at 100, 10,000 and 1,000,000 instances
 consul    writes through the Consul API, compared with Consul if it is installed
 nacos     the Nacos API: throughput, a push to 1,000 clients, and memory use with 10,000 clients
 checks    the cost and the failure detection time of 10,000 health checks
+agents    the cost of an agent, and 200 agent sessions while the leader and an agent are killed
 apis      reads through the Consul API, and the cost of thousands of idle blocking queries
 stalls    the longest event loop iteration of every operation, with 50,000 instances
 blocking_queries
@@ -46,6 +47,7 @@ NAMES = (
     "consul",
     "nacos",
     "checks",
+    "agents",
     "stalls",
     "blocking_queries",
     "micro",
