@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import World
 
+from waypost._protocol.identities import Grants, grants_text
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -75,6 +76,13 @@ def test_keys_are_given_one_by_one_or_with_all_below(world: World, admin: str) -
     assert ci["grants"]["keys"] == ["ci/*"]
     assert ci["grants"]["keys_read"] == ["Shared", "a*"]
     assert ci["grants"]["register"] == []
+
+
+def test_list_shows_the_agent_grant(world: World, admin: str) -> None:
+    assert world.run("allow", "web", "--agent", "web-*", server=admin).code == 0
+
+    (_, web) = world.run("allow", "--list", server=admin).json["identities"]
+    assert grants_text(Grants(**web["grants"])) == "run the agent of web-*"
 
 
 def test_no_message_shows_the_token_that_was_used(world: World, admin: str) -> None:

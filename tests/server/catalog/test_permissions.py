@@ -82,8 +82,8 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     ),
     Attach: (Attach(OWN, "a", 1, 1), {ANYTHING}),
     Detach: (Detach(OWN), {ANYTHING}),
-    PutNode: (PutNode(NodeEntry("n", "10.0.0.1")), {"operate *"}),
-    DropNode: (DropNode("n"), {"operate *"}),
+    PutNode: (PutNode(NodeEntry("n", "10.0.0.1")), {"operate *", "agent n"}),
+    DropNode: (DropNode("n"), {"operate *", "agent n"}),
     FireEvent: (FireEvent("1", "deploy"), {"operate *"}),
     PutKey: (PutKey("ci/a", b""), {"keys ci/a"}),
     DropKey: (DropKey("ci/a"), {"keys ci/a"}),
@@ -127,6 +127,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.DRAIN: {"register orders", "operate orders"},
     wire.VERIFY: {"register orders", "operate orders"},
     wire.LOAD: {"register orders", "operate orders"},
+    **{kind: {"agent orders"} for kind in (wire.AGENT_REPORT, wire.AGENT_DNS, wire.AGENT_TUNNEL)},
     wire.CLUSTER: set(),
     wire.BACKUP: set(),
     wire.ACCESS: set(),
@@ -144,7 +145,7 @@ REQUESTS: dict[int, set[str]] = {
 GRANTS = [
     *(
         f"{permission} {service}"
-        for permission in ("register", "resolve", "operate")
+        for permission in ("register", "resolve", "operate", "agent")
         for service in ("orders", "pay")
     ),
     *(f"{permission} {key}" for permission in ("keys", "keys_read") for key in ("ci/a", "ci/b")),
@@ -183,7 +184,10 @@ def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[An
     [
         number
         for name, number in vars(wire).items()
-        if name.isupper() and "_" not in name and isinstance(number, int) and number < wire.WELCOME
+        if name.isupper()
+        and "_" not in name.removeprefix("AGENT_")
+        and isinstance(number, int)
+        and number < wire.WELCOME
     ],
 )
 def test_a_native_request_is_for_those_who_were_granted_it_and_for_admins(kind: int) -> None:

@@ -1,7 +1,8 @@
 """A hostile request for every operation of every API, for ``test_hostile_tenant.py``.
 
-The sender may register the services ``odd*``, resolve all services and use its own keys. Its
-requests reuse the node, ids and names of the service ``orders``, and push values to their limits.
+The sender may register the services ``odd*``, run the agents ``odd*``, resolve all services and use
+its own keys. Its requests reuse the node, ids and names of the service ``orders``, and push values
+to their limits.
 """
 
 import json
@@ -33,7 +34,11 @@ from waypost._server.api.xds.resources import IN_ORDER
 from waypost.model import Instance, LoadReport, Query
 from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 
-GRANTS: dict[str, Any] = {"register": ("odd*",), "keys": ("odd/", "nacos/public/odd/")}
+GRANTS: dict[str, Any] = {
+    "register": ("odd*",),
+    "keys": ("odd/", "nacos/public/odd/"),
+    "agent": ("odd*",),
+}
 NODE, ID, CHECK = "m1", "web", "beat"
 """The node, the instance id and the check id that both identities use."""
 HOST = "127.6.6.6"
@@ -352,6 +357,9 @@ COMMANDS: dict[type, list[ClientCommand]] = {
     DropNode: [DropNode(NODE)],
 }
 
+_RESULTS = [
+    ReportCheck("orders", f"{ID}@{NODE}", node, CHECK, "critical", TEXT) for node in ("", "odd")
+] + [ReportCheck("", "", NODE, "serfHealth", "critical")]
 NATIVE: dict[int, list[object]] = {
     wire.HELLO: [wire.Hello(NUMBER_MAX, TEXT, "orders")],
     wire.WRITE: [[Deregister("odd", "gone")] * 1_000],
@@ -381,6 +389,17 @@ NATIVE: dict[int, list[object]] = {
     wire.ACCESS: [wire.AccessRequest("allow", "odd", Grants(admin=True), replaces=True)],
     wire.AUDIT: [0],
     wire.SIGHTINGS: [0],
+    wire.AGENT_REPORT: [
+        *(wire.AgentReport(name, HOST, b"", _RESULTS * 300) for name in (NODE, "odd", "odd")),
+        wire.AgentReport("odd-2", "127.1.0.1", HUGE.encode()),
+        wire.AgentReport(f"odd{TEXT}", TEXT),
+    ],
+    wire.AGENT_DNS: [
+        wire.AgentQuery(name, query, True)
+        for name in (NODE, "odd")
+        for query in (b"", b"\0\1\0\0\0\1" + bytes(6) + b"\xc0\x0c" * 30_000)
+    ],
+    wire.AGENT_TUNNEL: [wire.AgentTunnel(name, HOST, "") for name in (NODE, "odd", HUGE)],
 }
 
 _NAMED = {"serviceName": "odd", "instance": _HOST | {"metadata": _TIMEOUTS}}

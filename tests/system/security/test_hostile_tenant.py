@@ -66,7 +66,10 @@ def http_operations(server: Mounted) -> Iterator[str]:
 
 async def test_every_operation_has_a_hostile_request(server: Mounted) -> None:
     source = Path(wire.__file__).read_text()
-    kinds = {int(kind) for kind in re.findall(r"^[A-Z]+: Final = (\d+)$", source, re.MULTILINE)}
+    kinds = {
+        int(kind)
+        for kind in re.findall(r"^(?:AGENT_)?[A-Z]+: Final = (\d+)$", source, re.MULTILINE)
+    }
 
     assert set(hostile.HTTP) == set(http_operations(server))
     assert set(hostile.NATIVE) == {kind for kind in kinds if kind < wire.WELCOME}
@@ -129,7 +132,10 @@ class Attacker(Client):
             return response.status_code not in (401, 403)
 
     async def native(self, kind: Any, body: Any) -> bool:
-        async with connected(self.server.server, self.token) as peer:
+        token: str | None = self.token
+        if kind == wire.AGENT_TUNNEL:  # This frame replaces HELLO.
+            token, body = None, msgspec.structs.replace(body, token=token)
+        async with connected(self.server.server, token) as peer:
             frame_id = peer.request(kind, body)
             if kind in (wire.UNWATCH, wire.SEEN, wire.CHOICE, wire.PONG):
                 frame_id = peer.request(wire.PING)  # These requests have no response.
@@ -260,7 +266,7 @@ def state_of_victim(catalog: Catalog) -> list[object]:
     return [
         records,
         [catalog.checks.own(("orders", record.instance.id)) for record in records],
-        (catalog.nodes.entries, catalog.checks.nodes) == ({}, {}),
+        [name for name in (*catalog.nodes.entries, *catalog.checks.nodes) if name[:3] != "odd"],
         list(catalog.keys.under("orders/")),
         catalog.serial < 1_000_000,
     ]

@@ -60,6 +60,7 @@ def random_frames(rng: random.Random) -> list[bytes]:
         (wire.VERIFY, wire.Verify(service, instance.id)),
         (wire.DRAIN, wire.Drain(service, instance.id, rng.randrange(20))),
         (wire.WRITE, [Deregister(service, instance.id)]),
+        (wire.AGENT_DNS, wire.AgentQuery("m1", rng.randbytes(20), False)),
         (wire.PING, None),
         (wire.PONG, None),
         (wire.UNWATCH, None),
@@ -265,6 +266,8 @@ RESPONSES = {
     wire.BACKUP: {wire.PIECE},
     wire.ACCESS: {wire.ALLOWED},
     wire.CERTIFICATE: {wire.PIECE},
+    wire.AGENT_REPORT: {wire.PIECE},
+    wire.AGENT_DNS: {wire.PIECE},
     wire.PING: {wire.PONG},
 }
 WITHOUT_RESPONSE = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
