@@ -44,7 +44,7 @@ INNER = {
 KINDS = {
     name: number
     for name, number in vars(wire).items()
-    if name.isupper() and isinstance(number, int) and "_" not in name
+    if name.isupper() and isinstance(number, int) and "_" not in name.removeprefix("AGENT_")
 }
 
 

@@ -21,12 +21,12 @@ DEPLOY = Path(__file__).parents[3] / "deploy"
 
 
 def test_the_unit_and_the_manifests_have_their_form_and_name_real_options(tmp_path: Path) -> None:
-    (unit := tmp_path / "waypost.service").write_text(
-        (DEPLOY / "waypost.service").read_text().replace("/opt/waypost/bin", str(PROGRAMS))
-    )
+    for unit in DEPLOY.glob("*.service"):
+        text = unit.read_text().replace("/opt/waypost/bin", str(PROGRAMS))
+        (tmp_path / unit.name).write_text(text)
     named = re.findall(r"WAYPOST_\w+", "".join(map(Path.read_text, DEPLOY.iterdir())))
 
-    assert subprocess.getstatusoutput(f"systemd-analyze verify {unit}") == (0, "")
+    assert subprocess.getstatusoutput(f"systemd-analyze verify {tmp_path}/*.service") == (0, "")
     assert set(named) <= {name for option in serve.params for name in option.envvar}
     subprocess.run(
         [PROGRAMS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes.yaml"], check=True
