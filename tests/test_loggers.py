@@ -11,6 +11,7 @@ LOGGERS = {
     "_client/": "waypost.client",
     "simple.py": "waypost.client",
     "integrations/": "waypost.integrations",
+    "_server/agent/": "waypost.agent",
     "_server/api/dns/": "waypost.api.dns",
     "_server/api/http_server/": "waypost.api.http",
     "_server/api/rest/": "waypost.api.http",

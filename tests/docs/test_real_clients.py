@@ -25,7 +25,7 @@ def test_every_client_has_a_test_for_each_column() -> None:
         assert "::test_" in loss or loss.strip().startswith("the same"), client
 
 
-@pytest.mark.parametrize("api", ["agents", "dns", "eureka", "nacos", "prometheus", "xds"])
+@pytest.mark.parametrize("api", ["agents", "consul", "dns", "eureka", "nacos", "prometheus", "xds"])
 def test_api_has_one_compatibility_table(api: str) -> None:
     _, section = (PAGE.parent / f"{api}.md").read_text().split("\n## Compatibility\n")
     rows = [line.split("|") for line in section.split("\n## ")[0].splitlines() if line[:1] == "|"]

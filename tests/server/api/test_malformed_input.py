@@ -212,11 +212,11 @@ async def test_http_apis_never_respond_with_500(
         async with sent(server, request) as reader:
             response = await reader.read()
         # Consul clients expect 500 if a request names a datacenter or node that does not exist.
-        # The Nacos API responds to an unknown path with 501.
+        # Patroni expects 500 for an invalid session TTL. Nacos responds to unknown paths with 501.
         is_failure = not re.match(rb"HTTP/1.1 ([234]|501)", response) or (
             response.startswith(b"HTTP/1.1 4") and len(response) > 8_192
         )
-        if is_failure and b"Missing node" not in response:
+        if is_failure and not re.search(rb"Missing node|Invalid Session TTL", response):
             failures.append((request[:100], request[-150:], response[:12], response[-150:]))
 
     assert not failures[:3]
