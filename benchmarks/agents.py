@@ -126,7 +126,7 @@ async def _measure(
             await agent.start()
             await register(agent.addresses["http"])
         await _until(lambda: len(healthy) == PROCESSES * SERVICES + AGENTS - PROCESSES)
-        print_failures("while the agents started")
+        failed.clear()  # A new check starts as critical.
 
         await asyncio.gather(
             _print_cost(f"an agent with {SERVICES} services and checks", processes.values()),
