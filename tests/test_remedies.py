@@ -27,7 +27,9 @@ def test_a_command_that_a_message_names_is_there(words: str) -> None:
             break
         if word.startswith("--"):
             options = [option for each in command.params for option in each.opts]
-            assert word in [*options, "--help", "--version"], f"'waypost {words}': there is no {word!r}"
+            assert word in [*options, "--help", "--version"], (
+                f"'waypost {words}': there is no {word!r}"
+            )
         elif isinstance(command, click.Group):
             found = command.get_command(click.Context(command), word)
             assert found is not None, f"'waypost {words}': there is no {word!r}"

@@ -26,7 +26,8 @@ def test_the_version_is_told_without_importing_anything_heavy() -> None:
 
 
 def test_a_client_command_never_imports_a_server() -> None:
-    clients = [COMMANDS[name] for name in COMMANDS if name not in ("serve", "bench", "demo")]
+    servers = ("serve", "agent", "bench", "demo")
+    clients = [COMMANDS[name] for name in COMMANDS if name not in servers]
     modules = {command.partition(":")[0] for command in clients}
     code = f"import waypost._client.connect, {', '.join(sorted(modules))}"
 

@@ -185,6 +185,7 @@ def test_doctor_checks_the_machine(base: BaseInstall) -> None:
     [
         *([name, "--help"] for name in SERVER_COMMANDS),
         ["serve", "--port", "0"],
+        ["agent"],
         ["cluster", "recover", "."],
         ["doctor", "--data-dir", "."],
     ],
