@@ -51,6 +51,7 @@ from waypost._protocol.health_checks import (
     CheckKey,
     CheckState,
     NodeName,
+    agent_session,
     alias_target,
     is_agent_session,
 )
@@ -109,6 +110,11 @@ RETRY_S: Final = 1.0
 """The delay before retrying a write that expires a TTL check or deregisters an instance.
 
 The delay gives the first attempt time to commit.
+"""
+AGENT_FAILOVER_S: Final = 6.0
+"""The time in which an agent leaves a dead node and delivers the renewals that it was holding.
+
+An agent that takes longer loses its session anyway.
 """
 TTL_EXPIRED: Final = "TTL expired"
 """The start of the output of a TTL check that was not renewed in time."""
@@ -565,6 +571,8 @@ class CheckRunner:
             # The timer fired late, which means that this process was stalled. A renewal may still
             # be waiting to be read, so postpone the expiry.
             entry.due_s = now_s + min(late_s, RETRY_S)
+        elif late_s >= 0 and is_pending and self._may_be_held_by_agent(entry):
+            entry.due_s = now_s + RETRY_S / 20
         elif late_s >= 0:
             if state and is_pending and not entry.is_proposing and not self._is_kept(entry):
                 last = f" Last output: {state.output}" if state.output else ""
@@ -574,6 +582,24 @@ class CheckRunner:
                 self._propose(entry, ProbeResult("critical", why))
             entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, ttl_ms / 1000))
         self._arm_ttl(entry)
+
+    def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
+        """Return True if an agent may be failing over with a timely renewal of this TTL check.
+
+        That is possible if a member fell silent shortly before the check's deadline.
+        """
+        node, (service, instance_id, machine, _) = self._node, entry.key
+        if node.peers is None or is_agent_session(entry.state):
+            return False
+        machine = machine or node.catalog.services.record((service, instance_id)).instance.node
+        if agent_session(node.catalog.checks.of_node(machine)) is None:
+            return False
+        overdue_s = self._loop.time() - entry.renewed_s - entry.state.check.ttl_ms / 1000
+        return any(
+            overdue_s < (node.clock() - node.peers.last_contact_ns(name)) / 1e9 < AGENT_FAILOVER_S
+            for name in self._members
+            if name != node.name
+        )
 
     def _arm_ttl(self, entry: RosterEntry) -> None:
         """Schedule a TTL check's timer for when the check is overdue, or else when it expires."""

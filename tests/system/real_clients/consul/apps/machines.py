@@ -154,6 +154,13 @@ def _machines(directory: Path) -> Iterator[list[Machine]]:
 @contextlib.contextmanager
 def waypost_agents(directory: Path, grants: str) -> Iterator[list[Machine]]:
     """Start Waypost, and yield the machines with agents. Their default token has ``grants``."""
+    with waypost_cluster(directory, grants) as machines:
+        yield machines[3:]
+
+
+@contextlib.contextmanager
+def waypost_cluster(directory: Path, grants: str) -> Iterator[list[Machine]]:
+    """Start Waypost, and yield the three machines with nodes, then the three with agents."""
     with _machines(directory) as machines:
         nodes, clients = machines[:3], machines[3:]
         secret, token = directory / "secret", directory / "token"
@@ -175,7 +182,7 @@ def waypost_agents(directory: Path, grants: str) -> Iterator[list[Machine]]:
             machine.start("agent", command, WAYPOST=line.removeprefix("WAYPOST="))
         is_ready = "curl --fail http://127.0.0.1:8500/readyz"
         until(lambda: all(machine.attempt(is_ready).returncode == 0 for machine in clients))
-        yield clients
+        yield machines
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ import pytest
 from tests.docs.runner import ROOT
 from tests.system.processes.namespaces import enter
 from tests.system.real_clients.cached import from_conda
-from tests.system.real_clients.consul.apps import nomad, opentofu, rabbitmq, vault
+from tests.system.real_clients.consul.apps import lost_node, nomad, opentofu, rabbitmq, vault
 
 # Each test starts a dozen processes, so the tests of this module run one at a time.
 pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("consul-apps")]
@@ -62,6 +62,10 @@ def test_opentofu_shares_and_locks_its_state(
 @pytest.mark.skipif(not rabbitmq.PROGRAMS.exists(), reason="needs Debian's rabbitmq-server")
 def test_rabbitmq_nodes_form_one_cluster(tmp_path: Path) -> None:
     run(rabbitmq.__name__, tmp_path)
+
+
+def test_ttl_checks_outlast_the_failover_of_their_agent(tmp_path: Path) -> None:
+    run(lost_node.__name__, tmp_path)
 
 
 @pytest.mark.parametrize("grants", [each.GRANTS for each in (nomad, opentofu, rabbitmq, vault)])
