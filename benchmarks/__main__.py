@@ -20,6 +20,7 @@ blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
 calls     the CPU overhead of calling a service by name, for each client library
+startup   the CPU time and memory of a process's first call by name
 console   history queries and the web console on a large registry (requires Chromium)
 
 ``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
@@ -52,6 +53,7 @@ NAMES = (
     "blocking_queries",
     "micro",
     "calls",
+    "startup",
     "console",
 )
 
