@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from tests.server.api.mounted import Mounted, mounted
 from tests.server.api.native.peer import PATIENCE_S, Peer
+from tests.server.api.rest.world import until
 from tests.server.probes.servers import hangs, responds_with, target
 
 from waypost._protocol import wire
@@ -193,6 +194,8 @@ async def verified(at: str, **options: object) -> tuple[int, str]:
         body = {"host": at, "port": there.port, "ttl": 0}
         response = (await registry.request(PATH, 201, method="PUT", json=body)).json()
         assert response["warnings"] == []
+        if "connection refused" in output:  # The address is allowed, so the node tests it.
+            await until(lambda: there.request_count == 2)
         return there.request_count, output
 
 

@@ -4,9 +4,10 @@ import asyncio
 import json
 
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, of
+from tests.server.api.rest.world import INSTANCE, World, of, until
 
 from waypost._protocol.wire import Verified
+from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.status import status_of
 from waypost.model import Health
@@ -128,31 +129,42 @@ async def test_a_ttl_of_zero_asks_for_no_lease(world: World) -> None:
     assert len(world.node.sessions) == 0
 
 
-async def test_an_address_that_can_be_reached_gives_no_warning(world: World) -> None:
-    assert (await world.register("web", "a", port=world.port))["warnings"] == []
-
-
-async def test_an_address_that_cannot_be_reached_is_registered_with_a_warning(
-    world: World,
+@pytest.mark.parametrize("is_renewal", [False, True])
+async def test_unreachable_address_is_reported_once_in_a_later_response(
+    world: World, caplog: pytest.LogCaptureFixture, is_renewal: bool
 ) -> None:
-    registered = await world.register("web", "a", port=1)
+    async def next_warnings() -> list[str]:
+        if is_renewal:
+            return (await world.post(f"{WEB_1}/renew")).get("warnings", [])
+        return (await world.put(WEB_1, body))["warnings"]
 
-    (warning,) = registered["warnings"]
+    caplog.set_level("INFO", "waypost.server")
+    body = {"host": "127.0.0.1", "port": 1, "ttl": 600}
+    assert (await world.put(WEB_1, body, 201))["warnings"] == []
+    await until(lambda: "web/web-1 failed its test" in caplog.text)
+
+    (warning,) = await next_warnings()
     assert "127.0.0.1:1" in warning
-    assert len((await world.get(of("web")))["instances"]) == 1
+    assert await next_warnings() == []
 
 
-class SilentAddresses(NodeRegistry):
-    async def verify(self, service: str, instance_id: str, seen_as: str = "") -> Verified:
+async def test_only_new_and_changed_addresses_are_tested_and_no_response_waits(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tested: list[int] = []
+
+    async def never_finishes(_self: Reachability, _host: str, port: int, _seen_as: str) -> Verified:
+        tested.append(port)
         return await asyncio.get_running_loop().create_future()
 
-
-@pytest.mark.parametrize("registry_class", [SilentAddresses])
-async def test_a_silent_address_does_not_keep_a_registration_waiting(world: World) -> None:
-    async with asyncio.timeout(5):
-        registered = await world.register("web", "a")
-
-    assert registered["warnings"] == ["The advertised address did not respond within 250 ms."]
+    monkeypatch.setattr(Reachability, "test", never_finishes)
+    await world.register("web", "a", port=1)
+    await until(lambda: tested == [1])
+    await world.register("web", "a", port=1, version="2")
+    await world.register("web", "b", port=2)
+    await until(lambda: tested == [1, 2])
+    await world.register("web", "a", port=3)
+    await until(lambda: tested == [1, 2, 3])
 
 
 async def test_a_renewal_keeps_the_lease(world: World) -> None:

@@ -34,6 +34,7 @@ from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.registry.chunking import is_large
+from waypost._server.registry.operations.reachability import BackgroundTests
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
@@ -75,6 +76,7 @@ class RestApi(HttpApi[Operation]):
         self._has_sites = bool(self.reads.site_names)
         self.metrics = HttpMetrics()
         self.streams = EventStreams()
+        self.address_tests = BackgroundTests(registry.reachability)
         self.responses = SharedResponses()
         """The encoded instances of large services."""
         self._encoded: dict[str, _EncodedService] = {}
@@ -199,5 +201,6 @@ class RestApi(HttpApi[Operation]):
         return error_response(error)
 
     def close(self) -> None:
-        """End all open event streams."""
+        """End all open event streams and address tests."""
         self.streams.closing.set()
+        self.address_tests.close()

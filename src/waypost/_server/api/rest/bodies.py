@@ -592,6 +592,13 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
     warnings: tuple[str, ...]
 
 
+class Renewed(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The response to a renewal. ``warnings`` is omitted if there are none."""
+
+    revision: Revision
+    warnings: tuple[str, ...] = ()
+
+
 class Done(msgspec.Struct, frozen=True, gc=False):
     """The response to a write, with the revision at which the write is visible."""
 

@@ -39,6 +39,7 @@ from waypost._server.api.rest.bodies import (
     Registered,
     RegisterItem,
     Registration,
+    Renewed,
     RenewItem,
     ServicesResponse,
     ServiceView,
@@ -56,24 +57,17 @@ from waypost._server.registry.chunking import cooperatively, in_slices, is_large
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
-from waypost._server.transport.dialer import NotDialled
 from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError, with_cause
 from waypost.model import (
     HEALTHS,
     HealthFilter,
+    Instance,
     Query,
     Revision,
     Source,
     validate_query,
     validate_service,
 )
-
-DIAL_BACK_S: Final = 0.25
-"""The maximum time that a registration waits for the reachability test of its address.
-
-A failed test only adds a warning to the response, so the test should not delay the registration for
-long.
-"""
 
 _encode = msgspec.json.Encoder().encode
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
@@ -89,7 +83,7 @@ _STARTED_AT_ONCE: Final = 100
 async def register(call: Call, body: Registration) -> Response:
     """Register an instance, or update an existing registration."""
     instance = body.instance(call.name, call.id)
-    is_new = not _is_known(call)
+    before = _registered(call)
     done = await call.registry.register(
         instance,
         ttl_ms=body.ttl_ms,
@@ -97,16 +91,19 @@ async def register(call: Call, body: Registration) -> Response:
         why=body.why,
         checks=call.checks_of(body, instance),
     )
-    warnings = await _dial_back(call)
+    tests = call.api.address_tests
+    if before is None or before.port != instance.port or before.host != instance.host:
+        tests.add(instance, lambda: call.sender)
+    warnings = tests.take_warnings(call.service, call.id)
     response = Registered(done.revision, done.incarnation, body.ttl, warnings)
-    return json_response(response, 201 if is_new else 200)
+    return json_response(response, 201 if before is None else 200)
 
 
 async def renew(call: Call, body: None) -> Response:  # noqa: ARG001
     """Renew an instance's lease."""
-    return json_response(
-        Done(await call.registry.renew(call.service, call.id, incarnation_of(call)))
-    )
+    revision = await call.registry.renew(call.service, call.id, incarnation_of(call))
+    warnings = call.api.address_tests.take_warnings(call.service, call.id)
+    return json_response(Renewed(revision, warnings))
 
 
 async def set_health(call: Call, body: HealthReport) -> Response:
@@ -199,30 +196,11 @@ def incarnation_of(call: Call) -> int:
     return incarnation
 
 
-def _is_known(call: Call) -> bool:
+def _registered(call: Call) -> Instance | None:
     try:
-        call.reads.record(call.service, call.id)
+        return call.reads.record(call.service, call.id).instance
     except (UnknownService, UnknownInstance):
-        return False
-    return True
-
-
-async def _dial_back(call: Call) -> tuple[str, ...]:
-    """Test whether the registered address is reachable, and return a warning if it is not.
-
-    The test takes at most ``DIAL_BACK_S`` seconds and never causes the registration to fail.
-    """
-    try:
-        async with asyncio.timeout(DIAL_BACK_S):
-            verified = await call.registry.verify(call.service, call.id, call.sender)
-    except TimeoutError:
-        return (f"The advertised address did not respond within {DIAL_BACK_S * 1000:g} ms.",)
-    except NotDialled:
-        return ()
-    # The instance may have been removed during the test. Report the error as a warning.
-    except WaypostError as error:
-        return (error.message,)
-    return () if verified.reachable else (verified.why,)
+        return None
 
 
 # Reads

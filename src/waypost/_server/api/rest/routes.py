@@ -27,6 +27,7 @@ from waypost._server.api.rest.bodies import (
     Ready,
     Registered,
     Registration,
+    Renewed,
     ServiceResponse,
     ServicesResponse,
 )
@@ -260,7 +261,7 @@ OPERATIONS: Final = (
         handler=handlers.renew,
         summary="Renew the lease of an instance",
         parameters=(_INCARNATION,),
-        responses={200: Done},
+        responses={200: Renewed},
     ),
     Operation(
         method="POST",

@@ -2,17 +2,29 @@
 
 New deployments often advertise an address that is unreachable from other machines, such as
 127.0.1.1 from /etc/hosts or a container's internal address. Each test opens one connection. Only
-registered addresses are tested, and the number of concurrent tests is limited.
+registered addresses are tested, and both the rate and the concurrency of tests are limited.
+
+A native client requests a test after it has registered, and logs the result. An HTTP client cannot
+be called back, so ``BackgroundTests`` retains a failure until the client's next request.
 """
 
 import asyncio
 import contextlib
+import contextvars
+import logging
 import os
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.wire import Verified
-from waypost._server.transport.dialer import Dialer
+from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost.model import Instance, InstanceKey
+
+log = logging.getLogger("waypost.server")
 
 DIAL_TIMEOUT_S: Final = 1.0
 """The timeout for a test connection. A reachable host on the same network responds much faster."""
@@ -22,6 +34,17 @@ _DIALS_AT_ONCE_MAX: Final = 64
 The limit prevents the node from running out of file descriptors when many providers restart
 together.
 """
+TESTS_PER_S_MAX: Final = 100
+"""The maximum number of tests per second, which take a few percent of a core."""
+BACKGROUND_INTERVAL_S: Final = 0.1
+"""The time between the starts of background tests, which then take less than 1 % of a core."""
+QUEUED_MAX: Final = 1_000
+"""The maximum number of queued background tests, which take 100 s. Further addresses are skipped.
+
+Providers that start together usually share their configuration, so a sample reveals a mistake.
+"""
+_RETAINED_MAX: Final = 2 * QUEUED_MAX
+"""The maximum number of unfinished tests and unreported failures. Some providers never return."""
 
 
 class Reachability:
@@ -30,6 +53,8 @@ class Reachability:
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
         self._slots = asyncio.Semaphore(_DIALS_AT_ONCE_MAX)
+        self._second_ends_s = 0.0
+        self._tests_this_second = 0
 
     async def test(self, host: str, port: int, seen_as: str) -> Verified:
         """Try to connect to ``host:port`` on behalf of the client at ``seen_as``.
@@ -37,6 +62,7 @@ class Reachability:
         Raises:
             NotDialled: This node is too busy, or may not connect to the address for that client.
         """
+        self._admit()
         hint = (
             f" The provider connects from {seen_as}. Did you mean that address?"
             if seen_as and seen_as != host
@@ -60,6 +86,88 @@ class Reachability:
         except UnicodeError as error:
             return Verified(False, f"{target} is not a valid host name ({error}).{hint}", seen_as)
         return Verified(True, "", seen_as)
+
+    def _admit(self) -> None:
+        if (now_s := time.monotonic()) >= self._second_ends_s:
+            self._second_ends_s, self._tests_this_second = now_s + 1, 0
+        if self._tests_this_second >= TESTS_PER_S_MAX:
+            raise NotDialled(
+                f"This node has reached its limit of {TESTS_PER_S_MAX} address tests per second. "
+                "Try again later.",
+                is_busy=True,
+            )
+        self._tests_this_second += 1
+
+
+@dataclass(slots=True)
+class _Test:
+    key: InstanceKey
+    host: str
+    port: int
+    seen_as: str
+    failure: str = ""
+
+
+class BackgroundTests:
+    """Tests addresses at a low rate, and retains each failure until it has been reported."""
+
+    def __init__(self, reachability: Reachability) -> None:
+        self._reachability = reachability
+        self._queue: deque[_Test] = deque()
+        self._latest: dict[InstanceKey, _Test] = {}
+        """The test of each instance's current address, if it is unfinished or has failed."""
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    def add(self, instance: Instance, seen_as: Callable[[], str]) -> None:
+        """Queue a test of an instance's new address, unless the queue is full.
+
+        Args:
+            instance: The registered instance.
+            seen_as: A function that returns the address of the client that registered it.
+        """
+        key = instance.service, instance.id
+        self._latest.pop(key, None)
+        if len(self._queue) >= QUEUED_MAX or self._is_closed:
+            return
+        if len(self._latest) >= _RETAINED_MAX:
+            del self._latest[next(iter(self._latest))]
+        self._latest[key] = test = _Test(key, instance.host, instance.port, seen_as())
+        self._queue.append(test)
+        if self._task is None or self._task.done():
+            # The task outlives the request, so it must not retain the request's principal.
+            self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+
+    def take_warnings(self, service: str, instance_id: str) -> tuple[str, ...]:
+        """Return the failure of an instance's test, if there is one that was not returned yet."""
+        test = self._latest.get((service, instance_id))
+        if test is None or not test.failure:
+            return ()
+        del self._latest[test.key]
+        return (test.failure,)
+
+    def close(self) -> None:
+        """Cancel all tests."""
+        self._is_closed = True
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        while self._queue:  # Tests may be added while the group waits for its last tasks.
+            async with asyncio.TaskGroup() as group:
+                while self._queue:
+                    test = self._queue.popleft()
+                    if self._latest.get(test.key) is test:
+                        group.create_task(self._perform(test))
+                        await asyncio.sleep(BACKGROUND_INTERVAL_S)
+
+    async def _perform(self, test: _Test) -> None:
+        with contextlib.suppress(NotDialled):
+            test.failure = (await self._reachability.test(test.host, test.port, test.seen_as)).why
+        if test.failure:
+            log.info("The address of %s/%s failed its test. %s", *test.key, test.failure)
+        elif self._latest.get(test.key) is test:
+            del self._latest[test.key]
 
 
 async def _connect(address: str, port: int) -> None:

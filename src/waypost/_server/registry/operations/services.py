@@ -119,7 +119,7 @@ class NodeRegistry:
         self.files = node.files
         self.connection_tracker = node.connection_tracker
         self._dialer = dialer or Dialer()
-        self._reachability = Reachability(self._dialer)
+        self.reachability = Reachability(self._dialer)
         self.backups = Backups()
         self.require_majority = node.freshness.require_majority
         """Raise ``CutOff`` if this node has lost contact with a quorum."""
@@ -410,7 +410,7 @@ class NodeRegistry:
         """
         require_request(wire.VERIFY, "test the reachability of", service)
         instance = self._visible().record(service, instance_id).instance
-        return await self._reachability.test(instance.host, instance.port, seen_as)
+        return await self.reachability.test(instance.host, instance.port, seen_as)
 
     def status(self, principal: Principal | None = None) -> NodeStatus:
         """Return the node's status.
