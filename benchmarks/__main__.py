@@ -5,6 +5,7 @@ cluster   three nodes compared with a three-member etcd cluster (same requiremen
 failover  the write outage after the leader is killed, compared with etcd
 crash     detection of a killed provider, fan-out to 1,000 watchers, and 100 registry crashes
 crowd     how fast thousands of clients recover from node failures
+idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)
 dns       DNS throughput and query loss (requires dnsperf)
@@ -40,6 +41,7 @@ NAMES = (
     "failover",
     "crash",
     "crowd",
+    "idle",
     "tls",
     "dns",
     "apis",
