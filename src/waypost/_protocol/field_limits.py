@@ -46,7 +46,9 @@ def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
     ``prefix`` is prepended to the field name in the error.
     """
     for name in value.__struct_fields__:
-        if field := getattr(value, name):
+        field = getattr(value, name)
+        # Most fields are short strings, which need no call.
+        if field and (type(field) is not str or len(field) > _LENGTHS.get(name, STRING_CHARS_MAX)):
             _validate(field, prefix, name, _LENGTHS)
 
 
@@ -79,15 +81,15 @@ def _largest_field(body: bytes) -> str:
 def _validate(value: Any, prefix: str, name: str, lengths: Mapping[str, int]) -> None:
     if isinstance(value, str):
         _validate_length(value, prefix + name, lengths.get(name, STRING_CHARS_MAX), "characters")
-    elif isinstance(value, int | float):
+    elif isinstance(value, Instance):
+        validate_instance(value)
+    elif isinstance(value, (int, float)):
         least, most = _RANGES.get(name, _DEFAULT_RANGE)
         if not least <= value <= most:
             raise Invalid(
                 f"The field {prefix}{name} is out of range. Use a number from 0 to {most}.",
                 field=prefix + name,
             )
-    elif isinstance(value, Instance):
-        validate_instance(value)
     elif isinstance(value, Query):
         validate_query(value)
     elif isinstance(value, msgspec.Struct):

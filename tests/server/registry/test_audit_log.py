@@ -99,6 +99,18 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
     assert SECRET not in file.read_bytes()
 
 
+def test_registration_on_a_node_is_logged_with_the_node(tmp_path: Path) -> None:
+    part = [BY, Register(Instance("orders", "i1", "10.0.0.1", 80, node="web-1"))]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=5)))
+
+    (line,) = audit_lines(tmp_path)
+    assert line["time"] == "1970-01-01T00:00:00.005Z"
+    assert [*line["did"][0].values()] == [
+        *("register", "orders", "i1", "10.0.0.1", 80, "web-1", "passing")
+    ]
+
+
 def test_override_is_logged_without_metadata_values(tmp_path: Path) -> None:
     values = OperatorValues(0.0, enabled=False, meta={"password": "hunter2"}, why="new disk")
     part = [

@@ -16,10 +16,11 @@ from waypost._protocol.commands import Deregister, Register
 from waypost._server.app import Server
 from waypost._server.catalog import history
 from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
+from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX
 from waypost._server.transport.tls_listener import HandshakeQueue
 from waypost.errors import Overloaded
 from waypost.model import Instance
-from waypost.model._limits import REQUEST_BYTES_MAX
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 
@@ -168,6 +169,23 @@ def test_the_rate_of_writes_is_the_limit_however_large_each_is() -> None:
                 usage.end_write(size, 1)
                 taken += size
         assert 1_000 <= taken <= 1_100
+
+
+def test_default_rate_admits_a_fast_client_that_waits_for_its_responses() -> None:
+    usage = Usage("pay", Limits(), lambda: 0)
+    for _ in range(1_000):  # 100,000 registrations with leases in the same second
+        usage.begin_write(200, 20_000)
+        usage.end_write(200, 20_000)
+
+
+def test_flood_within_the_rate_leaves_room_in_the_queue_for_other_identities() -> None:
+    usage, pending = Usage("pay", Limits(), lambda: 0), 0
+    with contextlib.suppress(Overloaded):
+        while True:
+            usage.begin_write(COMMANDS_PER_WRITE_MAX, 1)
+            pending += COMMANDS_PER_WRITE_MAX
+
+    assert pending <= COMMANDS_WAITING_MAX // 8
 
 
 async def test_one_handshake_does_not_wait_behind_a_thousand_of_another_network() -> None:

@@ -73,7 +73,7 @@ from waypost._server.catalog import identities as identity_table
 from waypost._server.catalog import instances as instance_commands
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.history import Author, EntryChanges
-from waypost._server.catalog.ownership import changes_no_share, release_what_ended, run_as_owner
+from waypost._server.catalog.ownership import are_plain_updates, release_what_ended, run_as_owner
 from waypost._server.catalog.state import Applied, Catalog
 
 
@@ -104,14 +104,17 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
 
 def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
-    catalog.services.author = Author(protocol)
-    if catalog.is_compiled and type(part) is not list and not catalog.identities.is_enforced:
-        outcomes = speedups.extension.apply_part(catalog, part, run_encoded)
-        if outcomes is not None:
-            return outcomes
-    commands = part if type(part) is list else commands_of(part)
+    if type(part) is not list:
+        if catalog.is_compiled and not catalog.identities.is_enforced:
+            catalog.services.author = Author(protocol)
+            outcomes = speedups.extension.apply_part(catalog, part, run_encoded)
+            if outcomes is not None:
+                return outcomes
+        part = commands_of(part)
+    commands = part
     if commands and type(commands[0]) is ActFor:
         return _run_for(catalog, commands[0], commands[1:], protocol)
+    catalog.services.author = Author(protocol)
     if catalog.identities.revision or catalog.trust.is_secured:
         refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
         if refused is not None:
@@ -132,13 +135,14 @@ def _run_for(
     refused, name = catalog.identities.change_of(acts_for), acts_for.name
     catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
     outcomes: list[Outcome] | None = None
-    if catalog.is_compiled and not refused and changes_no_share(catalog.owners, name, commands):
+    if refused is not None:
+        outcomes = [refused] * len(commands)
+    elif catalog.is_compiled and are_plain_updates(catalog.owners, name, commands):
         outcomes = speedups.extension.apply_part(catalog, encode_part(commands), run_encoded)
     if outcomes is None:
-        outcomes = [
-            refused or run_as_owner(catalog, acts_for, command, COMMANDS[type(command)])
-            for command in commands
-        ]
+        outcomes = []
+        for command in commands:
+            outcomes.append(run_as_owner(catalog, acts_for, command, COMMANDS[type(command)]))
     catalog.applied.attributed.append((acts_for, commands, outcomes))
     return outcomes
 

@@ -59,19 +59,21 @@ _LOCK_SESSION_BYTES: Final = 8 << 10
 The amount is deliberately higher than the real size. An identity therefore reaches its quota before
 it can use up all of the registry's lock sessions.
 """
+_SETTERS: Final = frozenset((PutNode, PutCheck, Transact))
+"""The commands for which ``_settings_of`` can return operations."""
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
-    """Return True if the commands leave the quota usage of the identity ``name`` unchanged.
+def are_plain_updates(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
+    """Return True if the C extension may apply the commands of the identity ``name``.
 
     This holds if every command re-registers an instance that the identity already owns, with the
-    same encoded size. The caller can skip quota accounting in this common case.
+    same encoded size, so that no quota usage changes. A command that names an incarnation usually
+    starts a new one, which the extension would pass back to the Python code.
     """
     for command in commands:
-        if type(command) is not Register:
+        if type(command) is not Register or (instance := command.instance).incarnation:
             return False
-        instance = command.instance
         share = owners.owned.get((instance.service, instance.id))
         if share != Share(name, 1, 0, _ROW_BYTES + len(_encode(instance))):
             return False
@@ -88,10 +90,19 @@ def run_as_owner(
 
     Return a refusal instead if the command would exceed the identity's quota.
     """
-    owners = catalog.owners
-    if changes_no_share(owners, acts_for.name, [command]):
-        return run(catalog, command)
-    charges = _charges(catalog, acts_for.name, command)
+    owners, name = catalog.owners, acts_for.name
+    if type(command) is Register:
+        instance = command.instance
+        thing = instance.service, instance.id
+        share = Share(name, 1, 0, _ROW_BYTES + len(_encode(instance)))
+        if owners.owned.get(thing) == share:
+            return run(catalog, command)
+        for state in catalog.checks.own(thing):
+            share.checks += 1
+            share.bytes += len(_encode(state.check))
+        charges = {thing: share}
+    else:
+        charges = _charges(catalog, name, command)
     if catalog.version >= V3:
         for thing, share in charges.items():
             share.bytes += _extra_bytes(thing, share)
@@ -99,16 +110,16 @@ def run_as_owner(
         charges = _without_takeovers(catalog, charges)
     elif charges and (refused := owners.excess(charges, acts_for.quota)):
         return refused
-    settings = _settings_of(command) if catalog.version >= V3 else []
-    if settings and acts_for.quota and (refused := owners.overrun(acts_for.name, acts_for.quota)):
+    settings = _settings_of(command) if type(command) in _SETTERS and catalog.version >= V3 else ()
+    if settings and acts_for.quota and (refused := owners.overrun(name, acts_for.quota)):
         return refused
-    before = [_find(catalog, thing) for thing in charges]
+    keys_before = {key: catalog.keys.find(key) for kind, key in charges if kind == KEY}
     outcome = run(catalog, command)
     if not isinstance(outcome, Refused):
-        for (thing, share), was in zip(charges.items(), before, strict=True):
+        for thing, share in charges.items():
             # A conditional key write that fails is not reported as a refusal. Update the owner of a
             # key only if the key actually changed.
-            if thing[0] != KEY or _find(catalog, thing) is not was:
+            if thing[0] != KEY or _find(catalog, thing) is not keys_before[thing[1]]:
                 owners.put(thing, share)
         for setting in settings:
             _charge_setting(catalog, acts_for, setting)
@@ -186,9 +197,8 @@ def release_what_ended(catalog: Catalog) -> None:
 def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
     """Return the quota usage of each resource that the command writes, assuming it succeeds."""
     match command:
-        case Register(instance):
-            checks = [state.check for state in catalog.checks.own((instance.service, instance.id))]
-            return _charge_of_instance(name, instance, checks)
+        case Attach():
+            return {(SESSION, command.session): Share(name, bytes=_ROW_BYTES)}
         case RegisterChecked(Register(instance)):
             return _charge_of_instance(name, instance, command.checks)
         case PutCheck() | DropCheck():
@@ -205,8 +215,6 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
             share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_thing(key): share}
-        case Attach():
-            return {(SESSION, command.session): Share(name, bytes=_ROW_BYTES)}
         case OpenLockSession():
             size = _LOCK_SESSION_BYTES + len(_encode(command))
             return {(LOCK_SESSION, command.id): Share(name, bytes=size)}

@@ -59,6 +59,8 @@ The id is formatted as a UUID, and the hash is stored in the UUID's last group, 
 """
 _ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
 """The metadata keys whose values are comma-separated aliases for an instance's service name."""
+_RENAMING_KEYS: Final = frozenset((*_ALIASES, "mcp-0"))
+"""The metadata keys that can publish an instance under another name."""
 _MCP_KEY: Final = re.compile(r"mcp-[0-9]+")
 
 
@@ -107,12 +109,16 @@ def may(identity: Identity, command: Command | Operation) -> bool:
 def subject_of(command: Command) -> tuple[str, str] | None:
     """Return a cache key for the result of ``may``, or None if the result must not be cached.
 
-    The result is cached only for registrations without aliases.
+    The result is cached only for registrations without aliases, and for leases. A lease needs the
+    same grant as a registration without a session, so all instances of a service share one key.
     """
     if type(command) is Register:
-        instance = command.instance
-        if instance.meta.keys().isdisjoint(_ALIASES) and "mcp-0" not in instance.meta:
-            return instance.service, command.session
+        instance, session = command.instance, command.session
+        if _RENAMING_KEYS.isdisjoint(instance.meta):
+            is_own_lease = session.startswith(_LEASE) and _leased(session) == instance.service
+            return instance.service, "" if is_own_lease else session
+    elif type(command) is Attach and command.session.startswith(_LEASE):
+        return _leased(command.session), ""
     return None
 
 

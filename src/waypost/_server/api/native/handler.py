@@ -287,27 +287,24 @@ class RequestHandler:
                 "A write cannot be deduplicated if its frame id is 0. Start frame ids at 1.",
                 field="id",
             )
-        origin = Origin(self.client, frame_id) if self.client else None
-        plain = 0
-        if node.catalog.is_compiled:
+        catalog, plain = node.catalog, 0
+        if catalog.is_compiled:
             session = self.session and self._session_name
-            plain = speedups.extension.validate(body, session, node.catalog.services.by_name)
-        if plain and principal is None:
-            node.admit("register")
-            self._connection.write_began()
-            node.offer(body, range(plain), self, frame_id, origin, NATIVE)
-            return
-        commands: list[Any] = wire.decode_write(body)
-        if plain:  # Replace the client's session name with the full session id.
-            commands = [replace(c, session=self.session) if c.session else c for c in commands]
+            plain = speedups.extension.validate(body, session, catalog.services.by_name)
+        commands: Any = range(plain) if plain and principal is None else wire.decode_write(body)
         node.admit("register" if plain or self._prepare(commands) else "deregister")
         if principal is None:
+            origin = Origin(self.client, frame_id) if self.client else None
+            part = body if plain else wire.encode(commands)
             self._connection.write_began()
-            node.offer(wire.encode(commands), commands, self, frame_id, origin, NATIVE)
-        else:
-            principal.require(commands)
-            self._connection.write_began()
-            principal.offer(commands, self, frame_id, origin)
+            node.offer(part, commands, self, frame_id, origin, NATIVE)
+            return
+        for place in range(plain):  # Replace the client's session name with the full session id.
+            if (given := commands[place]).session:
+                commands[place] = Register(given.instance, self.session, given.health, given.why)
+        principal.require(commands)
+        self._connection.write_began()
+        principal.offer(commands, self, frame_id, self.client, is_decoded=plain > 0)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Send the outcomes of a committed write to the client."""

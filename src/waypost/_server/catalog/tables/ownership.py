@@ -39,6 +39,9 @@ class Share(msgspec.Struct, array_like=True, gc=False):
         self.bytes += sign * other.bytes
 
 
+_NOTHING: Final = Share("")
+
+
 class OwnerTable:
     """The owner and quota usage of every resource that was written by an identity."""
 
@@ -97,22 +100,24 @@ class OwnerTable:
 
         All entries in ``charges`` must have the same owner.
         """
-        more = Share(next(iter(charges.values())).owner)
+        owner, instances, checks, size = "", 0, 0, 0
         for thing, share in charges.items():
-            more.add(share)
-            before = self.owned.get(thing)
-            if before is not None and before.owner == share.owner:
-                more.add(before, -1)
-        total = self.total_of(more.owner)
+            owner, before = share.owner, self.owned.get(thing)
+            if before is None or before.owner != owner:
+                before = _NOTHING
+            instances += share.instances - before.instances
+            checks += share.checks - before.checks
+            size += share.bytes - before.bytes
+        total = self.total_of(owner)
         for what, has, wants, limit in (
-            ("instances", total.instances, more.instances, quota.instances),
-            ("checks", total.checks, more.checks, quota.checks),
-            ("bytes", total.bytes, more.bytes, quota.bytes),
+            ("instances", total.instances, instances, quota.instances),
+            ("checks", total.checks, checks, quota.checks),
+            ("bytes", total.bytes, size, quota.bytes),
         ):
             if wants > 0 and has + wants > limit:
                 return Refused(
                     Rejected.code,
-                    f"The identity {more.owner!r} has {has} {what} and requested {wants} more, "
+                    f"The identity {owner!r} has {has} {what} and requested {wants} more, "
                     f"but the limit is {limit}. Remove some, or start the nodes with --limit "
                     f"{what}=N.",
                 )

@@ -20,6 +20,7 @@ from bisect import bisect
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import cache, lru_cache
 from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -73,10 +74,10 @@ _STORED_NAMES: Final = {"add-credential": "add-proof", "expire-credentials": "en
 The audit log uses the original names, so that all Waypost versions write identical lines.
 """
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
-_LOGGED_FIELDS: Final = (
+_LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
-)
+}
 """The command fields that are written to the audit log. These fields contain no secrets."""
 _WITH_FURTHER: Final = ("register", "instance", "entry")
 """The command fields that hold nested structs, which are also searched for ``_LOGGED_FIELDS``."""
@@ -103,7 +104,19 @@ class _Line(msgspec.Struct, gc=False):
     by: str
     protocol: str = msgspec.field(name="door")
     address: str
-    did: list[dict[str, Any]]
+    did: "list[_Registration | dict[str, Any]]"
+
+
+class _Registration(msgspec.Struct, gc=False, omit_defaults=True):
+    """The record of a successful ``Register``, with the same fields as ``_fields`` returns."""
+
+    what: str
+    service: str
+    id: str
+    host: str
+    port: int
+    node: str = ""
+    health: str = ""
 
 
 class _LineStart(msgspec.Struct, gc=False):
@@ -136,17 +149,10 @@ class AuditTrail:
         """Record the writes of a log entry that are attributed to a principal."""
         if revision > self._last:
             time = time_text(applied.entry.wall_ms)
-            lines = [
-                _Line(
-                    time,
-                    revision,
-                    by.name,
-                    by.protocol,
-                    by.address,
-                    [*map(_describe, commands, came)],
-                )
-                for by, commands, came in applied.attributed
-            ]
+            lines: list[_Line] = []
+            for by, commands, outcomes in applied.attributed:
+                did = [*map(_describe, commands, outcomes)]
+                lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
             self._unwritten.append(_encode_lines(lines))
 
     def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
@@ -303,7 +309,7 @@ def _parse(line: bytes) -> _LineStart | None:
 def _gaps_line(last: bytes) -> bytes:
     """Build the line that records that the audit log is incomplete up to the line ``last``."""
     revision = re.search(rb'"revision":(\d+)', last)
-    did = [{"what": AUDIT_GAPS}]
+    did: list[Any] = [{"what": AUDIT_GAPS}]
     return _encode_lines([_Line(_time(last), int(revision[1]) if revision else 0, "", "", "", did)])
 
 
@@ -314,26 +320,24 @@ def _time(line: bytes) -> str:
 
 def time_text(unix_ms: int) -> str:
     """Format a Unix time in milliseconds as ISO 8601 text, which sorts chronologically."""
-    timestamp = datetime.fromtimestamp(unix_ms / 1000, UTC)
-    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return f"{_second_text(unix_ms // 1000)}.{unix_ms % 1000:03}Z"
 
 
-def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
+@lru_cache(1)
+def _second_text(unix_s: int) -> str:
+    return datetime.fromtimestamp(unix_s, UTC).isoformat().removesuffix("+00:00")
+
+
+def _describe(command: Command | Operation, outcome: Outcome) -> _Registration | dict[str, Any]:
     """Build the audit record for a command, including the error code if it was rejected."""
-    if type(command) is Register and type(outcome) is int and not command.instance.node:
-        # This is a fast path for plain registrations, which are the most common command. It is
-        # about ten times faster than the generic code below.
-        instance = command.instance
-        return {
-            "what": "register",
-            "service": instance.service,
-            "id": instance.id,
-            "host": instance.host,
-            "port": instance.port,
-            "health": command.health,
-        }
-    name = _WORDS.sub("-", type(command).__name__).lower()
-    fields: dict[str, Any] = {"what": _STORED_NAMES.get(name, name)}
+    if type(command) is Register and type(outcome) is int:
+        # This is a fast path for the most common command. It is about ten times faster than the
+        # generic code below.
+        new = command.instance
+        return _Registration(
+            "register", new.service, new.id, new.host, new.port, new.node, command.health
+        )
+    fields: dict[str, Any] = {"what": _name_of(type(command))}
     if isinstance(command, Transact):
         fields["operations"] = [_describe(each, 0) for each in command.operations]
     elif isinstance(command, Override):
@@ -349,6 +353,12 @@ def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
     if isinstance(outcome, Refused):
         fields["refused"] = outcome.code
     return fields | _fields(command)
+
+
+@cache
+def _name_of(kind: type) -> str:
+    name = _WORDS.sub("-", kind.__name__).lower()
+    return _STORED_NAMES.get(name, name)
 
 
 def _granted(grants: Grants) -> dict[str, Any]:

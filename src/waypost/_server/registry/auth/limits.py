@@ -53,8 +53,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     bytes: int = 64 << 20
     connections: int = 8_192
     watches: int = 100_000
-    writes: int = 20_000
-    """The maximum number of commands per second."""
+    writes: int = 250_000
+    """The maximum number of commands per second.
+
+    The default is more than a node handles in separate requests, so it only caps bulk writes. The
+    limit on pending commands, not this rate, keeps the write queue available to other identities.
+    """
 
 
 class Usage:

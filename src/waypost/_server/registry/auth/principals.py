@@ -21,6 +21,7 @@ from waypost._protocol.commands import (
     Origin,
     Outcome,
     Refused,
+    commands_of,
     encode_part,
 )
 from waypost._protocol.identities import (
@@ -173,30 +174,46 @@ class Principal:
         commands: list[Command],
         owner: Owner,
         request_id: int,
-        origin: Origin | None = None,
+        client: str | None = None,
         protocol: str = "",
+        is_decoded: bool = False,
         is_second: bool = False,
     ) -> None:
-        """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``."""
-        name, usage = self.identity.name, self.usage
-        if self._acts_for is None:
-            quota = None if usage is None else usage.quota
-            self._acts_for = ActFor(
-                name, self.identity.generation, self.protocol, self.address, quota
+        """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``.
+
+        Args:
+            commands: The commands of the write.
+            owner: The object that receives the result.
+            request_id: The number that is passed to ``owner``.
+            client: The client id that, together with ``request_id``, deduplicates the write.
+            protocol: The protocol for the history, if it differs from the principal's protocol.
+            is_decoded: Whether all values in ``commands`` come from the MessagePack decoder.
+            is_second: Whether this is the retry of a write whose identity has changed.
+        """
+        acts_for, usage = self._acts_for, self.usage
+        if acts_for is None:
+            identity, quota = self.identity, None if usage is None else usage.quota
+            acts_for = self._acts_for = ActFor(
+                identity.name, identity.generation, self.protocol, self.address, quota
             )
-        whole = [self._acts_for, *commands]
+        whole = [acts_for, *commands]
         part = encode_part(whole)
+        if not is_decoded:
+            # The leader applies ``whole``, which must be exactly the list that other nodes decode.
+            # For example, the decoder converts an integer weight to a float.
+            whole = commands_of(part)
         if usage is not None:
             try:
                 usage.begin_write(len(commands), len(part))
             except Overloaded as error:
                 owner.failed(request_id, error)
                 return
-        write = _PrincipalWrite(self, commands, len(part), owner, origin, protocol, is_second)
-        if origin is not None:
+        write = _PrincipalWrite(self, commands, len(part), owner, client, protocol, is_second)
+        origin = None
+        if client:
             # Writes are deduplicated by their origin. A retry needs a different origin, or it would
             # be treated as a duplicate and receive the same rejection as the first attempt.
-            origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
+            origin = Origin(f"{acts_for.name}/{client}{'!' if is_second else ''}", request_id)
         self._node.offer(part, whole, write, request_id, origin, protocol)
 
 
@@ -247,7 +264,7 @@ class _PrincipalWrite(msgspec.Struct):
     commands: list[Command]
     size: int
     owner: Owner
-    origin: Origin | None
+    client: str | None
     protocol: str
     is_second: bool
 
@@ -271,7 +288,7 @@ class _PrincipalWrite(msgspec.Struct):
             self.owner.failed(request_id, error)
         else:
             self.principal.offer(
-                self.commands, self.owner, request_id, self.origin, self.protocol, is_second=True
+                self.commands, self.owner, request_id, self.client, self.protocol, is_second=True
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:

@@ -180,11 +180,17 @@ class Replica:
         self._open = batch.cut(BATCH_BYTES_MAX, _writes_in_next_entry(batch.items))
         self._last_batch_id += 1
         encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
-        parts: Sequence[Part] = encoded
-        # Without the compiled extension, commands are applied in Python. Reuse the decoded commands
-        # to avoid decoding them again.
-        if not self.catalog.is_compiled:
-            parts = [item[1] if type(item[1]) is list else item[0] for item in batch.items]
+        # The compiled extension applies anonymous writes from their bytes. All other writes need
+        # their commands, so reuse those that are already decoded.
+        is_compiled = self.catalog.is_compiled
+        parts: list[Part] = [
+            commands
+            if type(commands) is list
+            and commands
+            and (not is_compiled or type(commands[0]) is ActFor)
+            else part
+            for part, commands, _, _, _, _ in batch.items
+        ]
         self._sealed[self._last_batch_id] = (
             batch,
             LogBatch(stamp_ms, parts, origins, wall_ms, protocols),
@@ -259,8 +265,10 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     for count, item in enumerate(items):
         commands = item[1]
         if type(commands) is list and commands:
-            # The ``ActFor`` of an authenticated write only names its sender.
-            cost += sum(map(cost_of, commands)) - (type(commands[0]) is ActFor)
+            for command in commands:
+                # The ``ActFor`` of an authenticated write only names its sender.
+                if type(command) is not ActFor:
+                    cost += cost_of(command)
             if cost > COMMANDS_PER_WRITE_MAX and count:
                 return count
             if type(commands[-1]) is Transact:
