@@ -35,7 +35,7 @@ BOUNDED = {
     "History._latest_services",
     "History.latest",
     "InstanceIndex._hints",
-    "RepeatedRequests._scopes",
+    "RepeatedRequests._heads",
     "RepeatedRequests.get",
     "RestApi._encoded",
     "SoloCore._log",

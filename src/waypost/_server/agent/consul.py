@@ -17,14 +17,11 @@ import math
 import re
 import time
 from collections.abc import Collection, Hashable
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 import msgspec
-from starlette.requests import Request as HttpRequest
-from starlette.types import Receive, Scope, Send
 
-from waypost._protocol.identities import AuthMode
 from waypost._protocol.ip import is_loopback, read_address
 from waypost._server.agent.cache import Cache
 from waypost._server.agent.journal import Entry, Journal, entry_of, validate_checks
@@ -32,10 +29,11 @@ from waypost._server.agent.session import AgentSession, is_outage
 from waypost._server.agent.tunnels import NO_TOKEN, NotSent, Request
 from waypost._server.api.consul.errors import PLAIN, ConsulError, error_response
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.http_server.app import BufferedResponse
-from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.hosts import Hosts
+from waypost._server.api.http_server.request import ClientGone
+from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.requests import check_head, check_origin, read_body, sender_of
+from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.api.http_server.tokens import query_token, sent_token
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.transport.allowed_addresses import Network
@@ -51,10 +49,10 @@ CACHE_BYTES: Final = 8 << 20
 """The size of the response cache, which fits the health entries of about 5,000 instances."""
 _TOKEN: Final = re.compile(r"[!-~]*")
 _FORWARDED_HEADERS: Final = (
-    b"accept",
-    b"cache-control",
-    b"x-consul-namespace",
-    b"x-consul-partition",
+    "accept",
+    "cache-control",
+    "x-consul-namespace",
+    "x-consul-partition",
 )
 _MODE_PARAMETERS: Final = (
     b"cached",
@@ -77,9 +75,7 @@ _CACHED_IF_STALE: Final = ("/v1/kv/", "/v1/session/", "/v1/event/")
 
 
 class ConsulProxy:
-    """The ASGI application on an agent's HTTP port."""
-
-    mode: AuthMode = "open"
+    """The handler of an agent's HTTP port."""
 
     def __init__(
         self,
@@ -98,7 +94,7 @@ class ConsulProxy:
         self._cache = Cache[BufferedResponse](CACHE_BYTES)
         self._reads: set[asyncio.Task[BufferedResponse]] = set()
 
-    def at_once(self, scope: Scope) -> None:
+    def at_once(self, request: HttpRequest) -> None:
         """Return None, because every request needs a task."""
 
     def close(self) -> None:
@@ -108,19 +104,17 @@ class ConsulProxy:
 
     abandon = close
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one ASGI request."""
+    async def serve(self, request: HttpRequest) -> None:
+        """Handle one request."""
         try:
-            response = await self._respond(HttpRequest(scope, receive))
-        except ClientGone:
-            return
+            response = await self._respond(request)
         except WaypostError as error:
             response = error_response(error)
-        await response(scope, receive, send)
+        request.respond(response)
 
     async def _respond(self, http: HttpRequest) -> BufferedResponse:
-        scope, path = http.scope, http.scope["path"]
-        check_head(scope)
+        path, headers = http.path, http.headers
+        check_head(http.head)
         if path in ("/healthz", "/readyz"):
             problem = self._session.problem if path == "/readyz" else ""
             return BufferedResponse.of(
@@ -130,44 +124,44 @@ class ConsulProxy:
             raise ConsulError(
                 404, "An agent serves only the Consul API, under /v1/. Send the request to a node."
             )
-        headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
-        query = ConsulQuery(scope["query_string"], headers)
+        query = ConsulQuery(http.query_string, headers)
         method = "GET" if http.method == "HEAD" else http.method
         if method != "GET":
-            check_origin(http)
+            check_origin(headers)
         request = Request(
             method,
-            _without(scope["raw_path"] + b"?" + scope["query_string"], (b"token",)),
-            self._token_of(scope, headers),
+            _without(http.head.raw_path + b"?" + http.query_string, (b"token",)),
+            self._token_of(http),
             await read_body(http),
-            [each for each in scope["headers"] if each[0] in _FORWARDED_HEADERS],
+            encode_headers({name: headers[name] for name in _FORWARDED_HEADERS if name in headers}),
         )
         if method != "GET":
             return await self._write(path, request)
         # A blocking query holds a connection to the node, so end it when the client leaves.
         task = asyncio.ensure_future(self._read(path, request, query))
         self._reads.add(task)
-        gone = asyncio.ensure_future(_until_gone(http.receive))
-        await asyncio.wait([task, gone], return_when=asyncio.FIRST_COMPLETED)
+        gone = http.disconnected()
+        ends: list[asyncio.Future[Any]] = [task, gone]
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         self._reads.discard(task)
         gone.cancel()
         if task.cancel() or task.cancelled():
             raise ClientGone
         return task.result()
 
-    def _token_of(self, scope: Scope, headers: dict[str, str]) -> str:
+    def _token_of(self, http: HttpRequest) -> str:
         """Return the client's token, "" for the default token, or ``NO_TOKEN``."""
-        token = query_token(scope["query_string"]) or sent_token(headers)
+        token = query_token(http.query_string) or sent_token(http.headers)
         if not _TOKEN.fullmatch(token):
             raise Denied("The token contains spaces or special characters. Copy it again.")
         # A web page can invent a token, and an open registry would accept it.
-        self._hosts.check(scope)
+        self._hosts.check(http.headers)
         # A proxy, a browser or a health check may act for a client that is not on this machine.
-        sender = sender_of(scope["client"][0], headers)
+        sender = sender_of(http.client.address, http.headers)
         address = read_address(sender)
         is_trusted = address is not None and (
             is_loopback(sender)
-            or sender == scope["own_host"]
+            or sender == http.client.own_host
             or any(address in network for network in self._trusted)
         )
         return token or ("" if is_trusted else NO_TOKEN)
@@ -302,11 +296,6 @@ class ConsulProxy:
             log.error("%s", message)
             if not is_applied:
                 raise ConsulError(500, message) from None
-
-
-async def _until_gone(receive: Receive) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
 
 
 def _without(target: bytes, names: Collection[bytes]) -> bytes:

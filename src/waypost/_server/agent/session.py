@@ -24,7 +24,7 @@ from waypost._protocol.ip import is_loopback
 from waypost._server.agent.checks import LocalChecks
 from waypost._server.agent.journal import Entry, Journal
 from waypost._server.agent.tunnels import NotSent, Request, Tunnels
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost.errors import (
     Denied,
     Invalid,

@@ -19,7 +19,7 @@ from waypost._client.options import CONNECT_TIMEOUT_S
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
-from waypost._server.api.http_server.app import BufferedResponse, Headers
+from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost.errors import TimedOut, Unavailable, WaypostError
 
 IDLE_MAX: Final = 8

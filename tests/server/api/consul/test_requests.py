@@ -4,10 +4,10 @@ import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator
-from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.server.api.direct import DirectClient
 
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.routes import ROUTES
@@ -15,52 +15,12 @@ from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.operations.services import NodeRegistry
 
 
-class AsgiClient:
-    """Calls an API through ASGI, with a configurable client address."""
-
-    def __init__(self, api: ConsulApi) -> None:
-        self.api = api
-
-    async def request(
-        self,
-        method: str,
-        path: str,
-        *,
-        query: str = "",
-        body: bytes = b"",
-        host: str = "10.0.0.9",
-        headers: dict[str, str] | None = None,
-    ) -> tuple[int, bytes]:
-        reported: list[Any] = []
-        messages = [{"type": "http.request", "body": body, "more_body": False}]
-
-        async def receive() -> Any:
-            if not messages:
-                await asyncio.Event().wait()
-            return messages.pop()
-
-        async def send(message: Any) -> None:
-            reported.append(message)
-
-        scope = {
-            "type": "http",
-            "method": method,
-            "path": path,
-            "raw_path": path.encode(),
-            "query_string": query.encode(),
-            "headers": [(k.encode(), v.encode()) for k, v in (headers or {}).items()],
-            "client": (host, 50_000),
-        }
-        await self.api(scope, receive, send)
-        return reported[0]["status"], reported[1]["body"]
-
-
 @contextlib.asynccontextmanager
-async def api() -> AsyncIterator[AsgiClient]:
+async def api() -> AsyncIterator[DirectClient]:
     node = await open_node(NodeConfig(), on_fatal=print)
     try:
         registry = NodeRegistry(node)
-        yield AsgiClient(ConsulApi(registry, registry.unfiltered, "10.0.0.1:8300"))
+        yield DirectClient(ConsulApi(registry, registry.unfiltered, "10.0.0.1:8300"))
     finally:
         await node.stop()
 

@@ -5,8 +5,8 @@ import random
 import xml.etree.ElementTree as ElementTree
 from typing import Any
 
-import httpx2
 import pytest
+from tests.server.api.direct import DirectClient
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol.commands import Attach, DropCheck, PutCheck, Register
@@ -715,10 +715,10 @@ async def test_older_registration_does_not_replace_a_newer_one(server: Mounted) 
 async def test_newest_of_concurrent_registrations_wins(server: Mounted) -> None:
     api = EurekaApi(server.registry, server.registry.unfiltered)
     # Without sockets, both requests reach the handler before either is written.
-    async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api)) as http:
-        bodies = [posted(lastDirtyTimestamp=dirty) for dirty in ("2000", "1000")]
-        url = "http://localhost/eureka/apps/ORDERS"
-        responses = await asyncio.gather(*(http.post(url, content=body) for body in bodies))
+    bodies = [posted(lastDirtyTimestamp=dirty) for dirty in ("2000", "1000")]
+    responses = await asyncio.gather(
+        *(DirectClient(api).request("POST", "/eureka/apps/ORDERS", body=body) for body in bodies)
+    )
 
-    assert [each.status_code for each in responses] == [204, 204]
+    assert [status for status, _ in responses] == [204, 204]
     assert (await shown(server))["lastDirtyTimestamp"] == "2000"

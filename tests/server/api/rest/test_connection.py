@@ -6,7 +6,7 @@ import re
 import pytest
 from tests.server.api.rest.world import INSTANCE, World, of
 
-from waypost._server.api.http_server.exchange import head_of
+from waypost._server.api.http_server.responses import head_of
 from waypost._server.registry.freshness import Freshness
 from waypost.errors import Unavailable
 

@@ -73,7 +73,7 @@ def test_overloaded_response_has_retry_after(seconds: float) -> None:
     response = error_response(Overloaded("x", retry_after=seconds))
 
     assert json.loads(bytes(response.body))["retry_after"] == seconds
-    assert int(response.headers["retry-after"]) == math.ceil(seconds)
+    assert int(dict(response.headers)[b"retry-after"]) == math.ceil(seconds)
 
 
 class Broken(LocalView):

@@ -67,7 +67,7 @@ PATHS = [
 def is_served(host: str) -> bool:
     hosts = Hosts(["registry.example.com:8300"], ["consul", "waypost"])
     try:
-        hosts.check({"headers": [(b"host", host.encode())]})
+        hosts.check({"host": host})
     except UnknownHost:
         return False
     return True
@@ -84,12 +84,12 @@ def test_a_name_that_somebody_may_own_in_public_dns_is_not(host: str) -> None:
 
 
 def test_a_request_without_a_host_comes_from_no_browser() -> None:
-    Hosts().check({"headers": [(b"x-forwarded-host", b"evil.example")]})
+    Hosts().check({"x-forwarded-host": "evil.example"})
 
 
 def test_of_two_hosts_each_has_to_be_known() -> None:
     with pytest.raises(UnknownHost):
-        Hosts().check({"headers": [(b"host", b"localhost"), (b"host", b"evil.example")]})
+        Hosts().check({"host": "localhost:8500, evil.example"})
 
 
 async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: Mounted) -> None:

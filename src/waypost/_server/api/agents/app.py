@@ -6,17 +6,18 @@ Their responses are JSON, allow cross-origin reads, and must be revalidated by c
 import copy
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Final, Self, TypeVar
 
 import msgspec
-from starlette.requests import Request
 
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, Handler, HttpApi
+from waypost._server.api.http_server.app import Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.responses import BufferedResponse, Header
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
@@ -57,7 +58,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
-    ) -> AsgiResponse:
+    ) -> Response:
         return await route.handler(self, request, **parameters)
 
     def unknown_route(self, path: str) -> WaypostError:
@@ -66,7 +67,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
             f"The path {path[:200]!r} does not exist. These paths are available: {served}"
         )
 
-    def error_response(self, error: Exception) -> AsgiResponse:
+    def error_response(self, error: Exception) -> BufferedResponse:
         if not isinstance(error, WaypostError):
             error = WaypostError("Internal server error. See this node's log for details.")
         status = status_of(error)
@@ -78,10 +79,11 @@ class DirectoryApi(HttpApi[Route[Handler]]):
 
 
 def json_response(
-    value: object, status: int = 200, headers: Mapping[str, str] | None = None
+    value: object, status: int = 200, headers: Iterable[Header] = ()
 ) -> BufferedResponse:
-    more = [(name.encode(), text.encode()) for name, text in (headers or {}).items()]
-    return BufferedResponse.of(msgspec.json.encode(value), status, JSON.encode(), [*_CORS, *more])
+    return BufferedResponse.of(
+        msgspec.json.encode(value), status, JSON.encode(), [*_CORS, *headers]
+    )
 
 
 def document(request: Request, value: object, media_type: str = JSON) -> BufferedResponse:
@@ -107,7 +109,7 @@ def origin_of(request: Request) -> str:
             "URLs in the response. Set it to name:port.",
             field="host",
         )
-    return f"{request.scope['scheme']}://{host}"
+    return f"{request.client.scheme}://{host}"
 
 
 def page_size(field: str, requested: int) -> int:

@@ -12,7 +12,6 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
-from starlette.requests import Request
 
 from waypost._server.api.agents.app import (
     DirectoryApi,
@@ -26,8 +25,9 @@ from waypost._server.api.agents.app import (
 from waypost._server.api.agents.ard_queries import ArdQuery, read_filter, values_at
 from waypost._server.api.agents.cards import Card, ard_entry
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.http_server.app import AsgiResponse, Handler
+from waypost._server.api.http_server.app import Handler, Response
 from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.views.interface import ReadView
@@ -106,15 +106,15 @@ class ArdApi(DirectoryApi):
         entries = [msgspec.Raw(msgspec.json.encode(each)) async for each in self._entries(request)]
         return [*entries, own]
 
-    async def _manifest(self, request: Request) -> AsgiResponse:
+    async def _manifest(self, request: Request) -> Response:
         return document(request, {"entries": await self._published(request)})
 
-    async def _catalog(self, request: Request) -> AsgiResponse:
+    async def _catalog(self, request: Request) -> Response:
         host, entries = {"displayName": self.directory.domain}, await self._published(request)
         catalog = {"specVersion": "0.9", "host": host, "entries": entries}
         return document(request, catalog, "application/ai-catalog+json")
 
-    async def _search(self, request: Request) -> AsgiResponse:
+    async def _search(self, request: Request) -> Response:
         params, source = await _read(request, _Search), origin_of(request)
         if not (params.query.text or "").strip():
             raise Invalid(
@@ -129,7 +129,7 @@ class ArdApi(DirectoryApi):
         size = 10 if params.page_size is None else params.page_size
         return json_response(_paged("results", found, size, params.page_token))
 
-    async def _explore(self, request: Request) -> AsgiResponse:
+    async def _explore(self, request: Request) -> Response:
         params = await _read(request, _Exploration)
         counts = {facet.field: Counter[str]() for facet in params.result_type.facets}
         async for entry in self._entries(request):
@@ -139,8 +139,8 @@ class ArdApi(DirectoryApi):
         facets = {f.field: _buckets(f, counts[f.field]) for f in params.result_type.facets}
         return json_response({"resultType": "facets", "facets": facets})
 
-    async def _list(self, request: Request) -> AsgiResponse:
-        params = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
+    async def _list(self, request: Request) -> Response:
+        params = {name: text for name, text in query_pairs(request.query_string) if text}
         size = read_number("pageSize", params.get("pageSize", "20"))
         is_wanted = read_filter(params.get("filter", ""))
         order, _, direction = params.get("orderBy", "identifier").partition(" ")
@@ -160,7 +160,7 @@ class ArdApi(DirectoryApi):
         page = _paged("items", found, size, params.get("pageToken"), descends=descends)
         return document(request, page | {"total": len(found)})
 
-    async def _one(self, request: Request, identifier: str) -> AsgiResponse:
+    async def _one(self, request: Request, identifier: str) -> Response:
         if not identifier.startswith("urn:"):
             raise Invalid(
                 "The identifier must be a URN, such as urn:air:example.com:clock.",

@@ -1,7 +1,5 @@
 """Serve the server card of each MCP server and the agent card of each A2A agent."""
 
-from starlette.requests import Request
-
 from waypost._protocol.agents.descriptions import AgentProtocol
 from waypost._protocol.agents.mcp_messages import JsonRpc
 from waypost._server.api.agents.app import DirectoryApi, document
@@ -9,8 +7,9 @@ from waypost._server.api.agents.cards import SERVER_CARD, agent_card, server_car
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.listings import Listing
 from waypost._server.api.agents.mcp_registry_api import NAME_PATTERN
-from waypost._server.api.http_server.app import AsgiResponse, Handler
+from waypost._server.api.http_server.app import Handler, Response
 from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.views.interface import ReadView
 
@@ -39,12 +38,10 @@ class CardsApi(DirectoryApi):
         """
         return JsonRpc().failure(message)
 
-    async def _server_card(
-        self, request: Request, name: str, version: str = "latest"
-    ) -> AsgiResponse:
+    async def _server_card(self, request: Request, name: str, version: str = "latest") -> Response:
         return document(request, server_card(await self._find("mcp", name, version)), SERVER_CARD)
 
-    async def _agent_card(self, request: Request, agent: str) -> AsgiResponse:
+    async def _agent_card(self, request: Request, agent: str) -> Response:
         return document(request, agent_card(await self._find("a2a", agent.lower(), "latest")))
 
     async def _find(self, protocol: AgentProtocol, name: str, version: str) -> Listing:

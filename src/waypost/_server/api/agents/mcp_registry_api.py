@@ -10,7 +10,6 @@ import re
 from typing import Final
 
 import msgspec
-from starlette.requests import Request
 
 from waypost._server.api.agents.app import (
     DirectoryApi,
@@ -23,8 +22,9 @@ from waypost._server.api.agents.app import (
 from waypost._server.api.agents.cards import Card, server_json
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.listings import AgentReplica, Listing
-from waypost._server.api.http_server.app import AsgiResponse, Handler
+from waypost._server.api.http_server.app import Handler, Response
 from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.auth.audit_log import time_text
@@ -110,8 +110,8 @@ class McpRegistryApi(DirectoryApi):
         ]
         super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 
-    async def _list(self, request: Request) -> AsgiResponse:
-        params = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
+    async def _list(self, request: Request) -> Response:
+        params = {name: text for name, text in query_pairs(request.query_string) if text}
         limit = page_size("limit", read_number("limit", params.get("limit", "30")))
         since_ms, after = 0, ("", "")
         if "updated_since" in params:
@@ -132,10 +132,10 @@ class McpRegistryApi(DirectoryApi):
         more = {"nextCursor": cursor_at(page[-1].position)} if len(found) > limit else {}
         return _page(request, page, more)
 
-    async def _versions(self, request: Request, name: str) -> AsgiResponse:
+    async def _versions(self, request: Request, name: str) -> Response:
         return _page(request, await self._find(request, name, ""), {})
 
-    async def _one(self, request: Request, name: str, version: str = "latest") -> AsgiResponse:
+    async def _one(self, request: Request, name: str, version: str = "latest") -> Response:
         found = await self._find(request, name, version)
         return document(request, found[0].response())
 
@@ -148,7 +148,7 @@ class McpRegistryApi(DirectoryApi):
             raise UnknownRoute("Server not found")  # The specification defines this message.
         return found
 
-    async def _refuse(self, _request: Request, **_: str) -> AsgiResponse:
+    async def _refuse(self, _request: Request, **_: str) -> Response:
         raise NotSupported(_READ_ONLY)
 
     def unknown_route(self, path: str) -> WaypostError:
@@ -158,9 +158,12 @@ class McpRegistryApi(DirectoryApi):
 
 
 def _includes_deleted(request: Request) -> bool:
-    return request.query_params.get("include_deleted", "").lower() in ("true", "1")
+    return dict(query_pairs(request.query_string)).get("include_deleted", "").lower() in (
+        "true",
+        "1",
+    )
 
 
-def _page(request: Request, versions: list[_ServerVersion], more: dict[str, str]) -> AsgiResponse:
+def _page(request: Request, versions: list[_ServerVersion], more: dict[str, str]) -> Response:
     servers = [each.response() for each in versions]
     return document(request, {"servers": servers, "metadata": {"count": len(servers), **more}})

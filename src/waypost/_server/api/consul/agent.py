@@ -76,7 +76,8 @@ from waypost._server.api.consul.names import (
     service_id_of,
     service_of,
 )
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, response_of
+from waypost._server.api.http_server.app import Response, response_of
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
@@ -290,7 +291,7 @@ async def self_(call: Call) -> BufferedResponse:
     )
 
 
-async def members(call: Call) -> AsgiResponse:
+async def members(call: Call) -> Response:
     """Return the servers and the agents."""
     catalog, datacenter = call.reads.catalog, call.state.datacenter
     servers = dict(call.state.servers())
@@ -313,7 +314,7 @@ async def version(call: Call) -> BufferedResponse:
     return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
 
 
-async def services(call: Call) -> AsgiResponse:
+async def services(call: Call) -> Response:
     """Return the services on the node, ordered by service id."""
     _require_own_node(call)
     test = call.filter(SERVICE_FIELDS)
@@ -321,7 +322,7 @@ async def services(call: Call) -> AsgiResponse:
     return await _keyed_by(call, "ID", ([each] for each in found), test)
 
 
-async def checks(call: Call) -> AsgiResponse:
+async def checks(call: Call) -> Response:
     """Return the node's own checks and those of its services, keyed by check id."""
     _require_own_node(call)
     test = call.filter(CHECK_FIELDS)
@@ -382,7 +383,7 @@ async def health_by_name(call: Call) -> BufferedResponse:
 
 async def _keyed_by(
     call: Call, field: str, groups: Iterable[list[dict[str, Any]]], test: Test | None
-) -> AsgiResponse:
+) -> Response:
     """Respond with the entries that pass the test, as an object that is sorted by ``field``."""
     keyed: dict[str, msgspec.Raw] = {}
     async for group in cooperatively(groups):

@@ -4,24 +4,23 @@ This API serves every path under ``/v1/``. Errors are sent as plain text, as in 
 """
 
 import copy
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from typing import Final
 from urllib.parse import unquote
-
-from starlette.requests import Request
-from starlette.types import Scope
 
 from waypost._server.api.consul.blocking_queries import (
     service_index,
 )
 from waypost._server.api.consul.call import JSON, Call, Handler, read_headers
-from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, error_response
+from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, Moved, error_response
 from waypost._server.api.consul.health import cached_entries
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.routes import ROUTES, canonical_path
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.consul.unsupported import why_absent
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, HttpApi
+from waypost._server.api.http_server.app import HttpApi, Response
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import query_token
 from waypost._server.registry.operations.services import NodeRegistry
@@ -59,17 +58,17 @@ class ConsulApi(HttpApi[Route[Handler]]):
         seen.state = self.state.filtered_for(reads)
         return seen
 
-    def at_once(self, scope: Scope) -> BufferedResponse | None:
+    def at_once(self, request: Request) -> BufferedResponse | None:
         """Respond to an unfiltered health query synchronously, without starting a task.
 
         This is a fast path for the most common request. Return None for any request that needs the
         regular handler.
         """
-        path: str = scope["path"]
+        path = request.path
         if (
-            scope["method"] != "GET"
+            request.method != "GET"
             or not path.startswith(_HEALTH_PREFIX)
-            or (is_passing := _PLAIN.get(scope["query_string"])) is None
+            or (is_passing := _PLAIN.get(request.query_string)) is None
         ):
             return None
         reads, name = self.reads, path[len(_HEALTH_PREFIX) :]
@@ -88,36 +87,27 @@ class ConsulApi(HttpApi[Route[Handler]]):
         for state in (self.state, *self.state.sites.values()):
             state.waits.close()
 
-    def path_of(self, scope: Scope) -> str:
-        """Return the request path without the ``/v1/`` prefix."""
-        return unquote(canonical_path(scope["raw_path"].decode())).removeprefix(PREFIX)
-
-    async def perform(self, request: Request) -> AsgiResponse:
-        """Handle a request, or redirect it if its path is not canonical."""
-        path, query = request.scope["raw_path"].decode(), request.scope["query_string"]
+    def path_of(self, request: Request) -> str:
+        """Return the path without the ``/v1/`` prefix. Raise ``Moved`` if it is not canonical."""
+        path, query = request.head.raw_path.decode(), request.query_string
         clean = canonical_path(path)
+        if clean == path:
+            return request.path.removeprefix(PREFIX)
         # A redirect would have to repeat the token, and clients and proxies log redirects.
-        if clean == path or query_token(query):
-            return await super().perform(request)
-        location = clean.encode() + (b"?" + query if query else b"")
-        return BufferedResponse.of(status_code=301, headers=[(b"location", location)])
+        if not query_token(query):
+            raise Moved(clean.encode() + (b"?" + query if query else b""))
+        return unquote(clean).removeprefix(PREFIX)
 
-    async def call(
+    def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
-    ) -> AsgiResponse:
+    ) -> Awaitable[Response]:
         """Parse the query string and call the route's handler."""
-        scope = request.scope
-        headers = {
-            name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]
-        }
-        query = ConsulQuery(scope["query_string"], headers)
+        query = ConsulQuery(request.query_string, request.headers)
         query.check_enterprise()
-        client = scope.get("client")
-        client_address = client[0] if client else ""
         rest = parameters.get("rest", "")
         state = self._state_for(route, query.datacenter.lower()) if self.state.sites else self.state
-        return await route.handler(
-            Call(self._registry, state, rest, query, client_address, request)
+        return route.handler(
+            Call(self._registry, state, rest, query, request.client.address, request)
         )
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:
@@ -138,7 +128,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         self.state.sites[datacenter].reads.require_fresh()
         return self.state.sites[datacenter]
 
-    def other_method(self, method: str, allowed: Iterable[str]) -> AsgiResponse:
+    def other_method(self, method: str, allowed: Iterable[str]) -> Response:
         """List the allowed methods in response to OPTIONS, and reject any other method."""
         allow = ",".join(("OPTIONS", *allowed))
         if method == "OPTIONS":
@@ -149,6 +139,6 @@ class ConsulApi(HttpApi[Route[Handler]]):
         """Return the error for an unknown or unsupported path."""
         return why_absent(path)
 
-    def error_response(self, error: Exception) -> AsgiResponse:
+    def error_response(self, error: Exception) -> BufferedResponse:
         """Convert an error to a response in Consul's format."""
         return error_response(error, has_leader=bool(self.reads.leader))

@@ -28,11 +28,9 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from starlette.types import Receive
-
 from waypost._client.rng import random
 from waypost._server.api.consul.names import listed_name, node_of
-from waypost._server.api.http_server.disconnects import ClientGone, disconnected
+from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
@@ -112,7 +110,7 @@ class Waits:
         for wake in list(self._wakes):
             wake()
 
-    async def hold(self, topic: Topic, since: Revision, wait_s: float, receive: Receive) -> int:
+    async def hold(self, topic: Topic, since: Revision, wait_s: float, request: Request) -> int:
         """Wait until the topic changes or ``wait_s`` elapses, and return the response's index.
 
         The caller must read the data afterwards, so that the data is at least as recent as the
@@ -126,14 +124,14 @@ class Waits:
         if not is_known_revision:
             wait_s = min(wait_s, AHEAD_S)
         if since > 0 and not self._is_over(topic, since):
-            await self._wait(topic, since, wait_s, receive)
+            await self._wait(topic, since, wait_s, request)
         return max(topic.index(), since if is_known_revision else 1, 1)
 
     def _is_over(self, topic: Topic, since: Revision) -> bool:
         has_reached = self._reads.revision >= since or _is_timed(topic, since)
         return self.is_closing or (has_reached and topic.has_changed(since))
 
-    async def _wait(self, topic: Topic, since: Revision, wait_s: float, receive: Receive) -> None:
+    async def _wait(self, topic: Topic, since: Revision, wait_s: float, request: Request) -> None:
         loop = asyncio.get_running_loop()
         if len(self._wakes) >= WAITING_MAX:
             wait_s = min(wait_s, CROWDED_WAIT_S)
@@ -153,7 +151,7 @@ class Waits:
         # There is no await between checking the topic and watching it, so no change can be missed.
         unwatch = topic.watch(wake)
         self._wakes.add(wake)
-        gone = asyncio.ensure_future(disconnected(receive))
+        gone = request.disconnected()
         gone.add_done_callback(wake)
         timer = loop.call_later(wait_s, time_up)
         try:

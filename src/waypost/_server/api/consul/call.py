@@ -10,7 +10,6 @@ from itertools import chain
 from typing import Any, Final, TypeVar
 
 import msgspec
-from starlette.requests import Request
 
 from waypost._protocol.commands import CheckCommand, Command, Sweep
 from waypost._protocol.health_checks import NodeName
@@ -24,15 +23,10 @@ from waypost._server.api.consul.filters import Datum, Test, parse
 from waypost._server.api.consul.names import service_id_of
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.state import ConsulState
-from waypost._server.api.http_server.app import (
-    AsgiResponse,
-    BufferedResponse,
-    Header,
-    Headers,
-    compacted,
-    response_of,
-)
+from waypost._server.api.http_server.app import Response, compacted, response_of
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import read_body, sender_of
+from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers
 from waypost._server.registry.chunking import cooperatively, json_array
 from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.operations.checks import validate_check_command
@@ -125,8 +119,7 @@ class Call:
     @property
     def agent(self) -> ForwardingAgent | None:
         """The agent that forwarded the request, or None if the client connected directly."""
-        agent: ForwardingAgent | None = self._request.scope.get("agent")
-        return agent
+        return self._request.client.agent
 
     @property
     def is_remote(self) -> bool:
@@ -137,7 +130,7 @@ class Call:
     def is_local(self) -> bool:
         """True if the client is on this machine, whichever of its addresses the client used."""
         address = self.client_address
-        return not address or is_loopback(address) or address == self._request.scope.get("own_host")
+        return not address or is_loopback(address) or address == self._request.client.own_host
 
     @property
     def sender(self) -> str:
@@ -212,7 +205,7 @@ class Call:
 
         Return the index for the response.
         """
-        return await self.state.waits.hold(topic, since, wait_s, self._request.receive)
+        return await self.state.waits.hold(topic, since, wait_s, self._request)
 
     async def _make_fresh(self) -> None:
         reads, consistency = self.reads, self.query.consistency
@@ -288,14 +281,14 @@ class Call:
         topic: Topic | None = None,
         *,
         may_be_missing: bool = False,
-    ) -> AsgiResponse:
+    ) -> Response:
         """Respond with a list that is built once for the identical requests of one principal.
 
         The body is reused until ``topic`` changes, or until anything changes if there is no
         topic. If ``may_be_missing`` is true, the response to an empty list is 404.
         """
         state = self.state
-        lane = state.audience, self._request.scope["path"]
+        lane = state.audience, self._request.path
 
         def version() -> Version:
             revision = self.reads.revision if topic is None else topic.index()
@@ -308,7 +301,7 @@ class Call:
 
     async def reply_entries(
         self, index: Revision, name: str, sites: list[ConsulState], render: Render, test: Test
-    ) -> AsgiResponse:
+    ) -> Response:
         """Respond with the entries of a service that pass ``test``.
 
         The body is built once for all principals with the same access to the service.
@@ -357,11 +350,11 @@ class Call:
     async def _shared(
         self, key: Hashable, version: Callable[[], Version], build: Build, lane: Hashable
     ) -> list[bytes]:
-        scope = self._request.scope
+        request = self._request
 
         async def sized() -> tuple[list[bytes], int]:
             parts = self.formatted(await build())
-            return parts, sum(map(len, parts)) + len(scope["path"]) + len(scope["query_string"])
+            return parts, sum(map(len, parts)) + len(request.path) + len(request.query_string)
 
         return await self.state.responses.get(key, version, sized, lane)
 
@@ -437,4 +430,4 @@ def read_headers(
     ]
 
 
-Handler = Callable[[Call], Awaitable[AsgiResponse]]
+Handler = Callable[[Call], Awaitable[Response]]

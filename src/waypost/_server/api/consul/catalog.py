@@ -45,7 +45,8 @@ from waypost._server.api.consul.filters import (
     wanted_meta,
 )
 from waypost._server.api.consul.names import service_of
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import nearest_check, own_check
@@ -60,7 +61,7 @@ async def datacenters(call: Call) -> BufferedResponse:
     return call.plain([call.state.datacenter, *call.state.sites])
 
 
-async def services(call: Call) -> AsgiResponse:
+async def services(call: Call) -> Response:
     """List all services with their tags."""
     test = call.filter(FLAT_FIELDS)
     if test is not None or wanted_meta(call.query):
@@ -92,7 +93,7 @@ async def _matching_services(call: Call, test: Test) -> list[bytes]:
     return await encode_object((name, listed[name]) for name in await sorted_cooperatively(listed))
 
 
-async def service(call: Call) -> AsgiResponse:
+async def service(call: Call) -> Response:
     """List the instances of a service, each merged with its node into one flat object."""
     if not call.rest:
         raise ConsulError(400, "Missing service name")
@@ -101,7 +102,7 @@ async def service(call: Call) -> AsgiResponse:
     return await call.reply_entries(index, name, sites, CatalogView.catalog_entries, test)
 
 
-async def nodes(call: Call) -> AsgiResponse:
+async def nodes(call: Call) -> Response:
     test = call.filter(NODE_FIELDS)
     index = await call.read_digests(call.state.nodes)
 
@@ -115,7 +116,7 @@ async def nodes(call: Call) -> AsgiResponse:
     return await call.reply_shared(index, build, call.state.nodes)
 
 
-async def node(call: Call) -> AsgiResponse:
+async def node(call: Call) -> Response:
     """Return a node and its services keyed by id, or null if the node is unknown."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
@@ -133,7 +134,7 @@ async def node(call: Call) -> AsgiResponse:
     return await call.reply_shared(index, build, call.state.checks)
 
 
-async def node_services(call: Call) -> AsgiResponse:
+async def node_services(call: Call) -> Response:
     """Return a node and a list of its services."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)

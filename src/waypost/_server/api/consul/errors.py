@@ -5,7 +5,6 @@ Clients act on the status, and some of them also match on the text.
 
 from typing import Final
 
-from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.errors import (
     BodyTooLarge,
     BodyTooSlow,
@@ -15,6 +14,7 @@ from waypost._server.api.http_server.errors import (
     UrlTooLong,
     headers_of,
 )
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import UNKNOWN_TOKEN
 from waypost.errors import (
     CutOff,
@@ -76,6 +76,14 @@ class MethodNotAllowed(ConsulError):
         self.allowed = allowed
 
 
+class Moved(ConsulError):
+    """The client must repeat the request with the canonical form of its path."""
+
+    def __init__(self, location: bytes) -> None:
+        super().__init__(301, "")
+        self.location = location
+
+
 def _phrase_of(error: WaypostError, *, has_leader: bool) -> str:
     """Return the words by which Consul's clients recognize an error, or "". Do not reword them."""
     match error:
@@ -95,6 +103,8 @@ def _phrase_of(error: WaypostError, *, has_leader: bool) -> str:
 
 def error_response(error: Exception, *, has_leader: bool = True) -> BufferedResponse:
     """Build the plain-text response for an error."""
+    if isinstance(error, Moved):
+        return BufferedResponse.of(status_code=301, headers=[(b"location", error.location)])
     if isinstance(error, ConsulError):
         headers = (
             [(b"allow", error.allowed.encode())] if isinstance(error, MethodNotAllowed) else []
@@ -102,7 +112,7 @@ def error_response(error: Exception, *, has_leader: bool = True) -> BufferedResp
         return BufferedResponse.of(error.message.encode(), error.status, PLAIN, headers)
     if isinstance(error, WaypostError):
         status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
-        headers = [(name.encode(), value.encode()) for name, value in headers_of(error).items()]
+        headers = headers_of(error)
         phrase = _phrase_of(error, has_leader=has_leader)
         text = f"{phrase}: {error.message}" if phrase else error.message
         return BufferedResponse.of(text.encode(), status, PLAIN, headers)

@@ -15,7 +15,8 @@ from waypost._protocol.commands import FireEvent
 from waypost._server.api.consul.blocking_queries import EventsTopic
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.events import UserEvent
 
 
@@ -50,7 +51,7 @@ async def fire(call: Call) -> BufferedResponse:
     return call.plain(_view(event, 0))
 
 
-async def listing(call: Call) -> AsgiResponse:
+async def listing(call: Call) -> Response:
     """List the recent events, optionally filtered by the ``name`` parameter."""
     name = call.query.one("name")
     index = await call.read(EventsTopic(call.reads, name))

@@ -18,7 +18,7 @@ from waypost._server.api.consul.filters import (
 )
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
-from waypost._server.api.http_server.app import AsgiResponse
+from waypost._server.api.http_server.app import Response
 from waypost._server.registry.chunking import cooperatively, json_array, sorted_cooperatively
 
 _STATES: Final = ("any", "passing", "warning", "critical")
@@ -26,7 +26,7 @@ _Encoded = tuple[str, str, bytes]
 """The node, the id and the JSON of a check."""
 
 
-async def service(call: Call) -> AsgiResponse:
+async def service(call: Call) -> Response:
     """List the instances of a service, each with its node and its checks."""
     name = _name(call)
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
@@ -46,7 +46,7 @@ def cached_entries(state: ConsulState, name: str, *, is_passing: bool) -> bytes 
     return parts[0] if parts is not None and len(parts) == 1 else None
 
 
-async def node(call: Call) -> AsgiResponse:
+async def node(call: Call) -> Response:
     """List the checks of a node and of the services on it."""
     test = _check_test(call)
     index = await call.read(call.state.checks)
@@ -64,7 +64,7 @@ async def node(call: Call) -> AsgiResponse:
     return await call.reply_shared(index, build, call.state.checks)
 
 
-async def checks(call: Call) -> AsgiResponse:
+async def checks(call: Call) -> Response:
     """List the checks of a service's instances."""
     name = _name(call)
     test = _check_test(call)
@@ -72,7 +72,7 @@ async def checks(call: Call) -> AsgiResponse:
     return await call.reply_entries(index, name, sites, CatalogView.service_checks, test)
 
 
-async def state(call: Call) -> AsgiResponse:
+async def state(call: Call) -> Response:
     """List all checks with the requested status."""
     wanted = call.rest
     if not wanted:

@@ -16,7 +16,8 @@ from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.registry.chunking import CHUNK_BYTES, cooperatively
 from waypost.errors import UnknownLockSession
@@ -52,7 +53,7 @@ def pair_view(pair: Pair) -> PairView:
     )
 
 
-async def get(call: Call) -> AsgiResponse:
+async def get(call: Call) -> Response:
     """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
     query, prefix = call.query, call.rest
     call.registry.note_read(prefix)

@@ -30,6 +30,7 @@ _ENTERPRISE: Final = (
     ("ns", "X-Consul-Namespace", "Namespaces are a Consul Enterprise feature"),
     ("partition", "X-Consul-Partition", "Partitions are a Consul Enterprise feature"),
 )
+_ENTERPRISE_HEADERS: Final = frozenset(header.lower() for _, header, _ in _ENTERPRISE)
 _CACHE_DIRECTIVES: Final = ("max-age", "stale-if-error")
 
 
@@ -154,6 +155,8 @@ class ConsulQuery:
 
     def check_enterprise(self) -> None:
         """Reject namespaces and partitions, as the community edition of Consul does."""
+        if not self._values and _ENTERPRISE_HEADERS.isdisjoint(self.headers):
+            return
         for parameter, header, feature in _ENTERPRISE:
             if self.headers.get(header.lower()):
                 raise ConsulError(400, f'Invalid header: "{header}" - {feature}')

@@ -16,7 +16,8 @@ from waypost._server.api.consul.blocking_queries import LockSessionsTopic
 from waypost._server.api.consul.bodies import decode, read_ns
 from waypost._server.api.consul.call import Call, encode_array
 from waypost._server.api.consul.errors import USE_AGENT, ConsulError
-from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession, split_check
 from waypost._server.registry.chunking import sorted_cooperatively
@@ -154,13 +155,13 @@ async def info(call: Call) -> BufferedResponse:
     return call.reply([] if lock_session is None else [session_view(lock_session)], index)
 
 
-async def of_node(call: Call) -> AsgiResponse:
+async def of_node(call: Call) -> Response:
     if not call.rest:
         raise ConsulError(400, "Missing node name")
     return await listing(call, call.rest)
 
 
-async def listing(call: Call, node: str | None = None) -> AsgiResponse:
+async def listing(call: Call, node: str | None = None) -> Response:
     """List the lock sessions by id, optionally only those of one node."""
     topic = LockSessionsTopic(call.reads)
     index = await call.read(topic)

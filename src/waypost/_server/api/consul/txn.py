@@ -52,7 +52,7 @@ from waypost._server.api.consul.catalog_view import CatalogView, check
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.kv import pair_view
 from waypost._server.api.consul.names import node_of, qualified_id
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
 from waypost.errors import Invalid

@@ -11,7 +11,7 @@ from typing import Final
 from waypost._server.api.consul.blocking_queries import CONSTANT
 from waypost._server.api.consul.call import Call, Handler
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import BufferedResponse
+from waypost._server.api.http_server.responses import BufferedResponse
 
 EMPTY: Final = (
     "catalog/connect/{rest}",

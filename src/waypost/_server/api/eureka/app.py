@@ -22,9 +22,6 @@ from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.types import Scope
 
 from waypost._protocol.commands import Deregister, OperatorValues, SetHealth
 from waypost._protocol.overrides import is_maintenance
@@ -38,9 +35,11 @@ from waypost._server.api.eureka.catalog_view import (
     pack,
 )
 from waypost._server.api.eureka.xml import parse
-from waypost._server.api.http_server.app import AsgiResponse, ChunkedResponse, Handler, HttpApi
+from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import BodyTooLarge, NotSupported, UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.interop.eureka.bodies import (
     REASON_DOWN,
@@ -125,13 +124,13 @@ class EurekaApi(HttpApi[Route[Handler]]):
         filtered._registering = self._registering
         return filtered
 
-    def path_of(self, scope: Scope) -> str:
+    def path_of(self, request: Request) -> str:
         """Return the path relative to ``/eureka`` or ``/eureka/v2``, without a trailing slash.
 
         The path stays percent-encoded, in a normalized form, because an instance id may contain a
         slash.
         """
-        given: str = scope["raw_path"].decode("ascii")
+        given = request.head.raw_path.decode("ascii")
         segments = [quote(unquote(part), safe="") for part in given.split("/")[2:]]
         if segments[:1] == ["v2"]:
             del segments[0]
@@ -141,7 +140,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
-    ) -> AsgiResponse:
+    ) -> Response:
         """Percent-decode the path parameters and call the route's handler."""
         decoded = {name: unquote(value) for name, value in parameters.items()}
         return await super().call(route, request, decoded)
@@ -177,7 +176,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         regions = _query(request).get("regions", "").lower().split(",")
         return self._view.with_regions(frozenset(others).intersection(regions))
 
-    async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
+    async def _applications_response(self, what: What, request: Request) -> Response:
         form, gzip = _form(request), _accepts_gzip(request)
         # Reject delta requests if this node has no quorum. Its data may be stale, and the client
         # would apply the stale delta on top of newer data from another node.
@@ -186,26 +185,26 @@ class EurekaApi(HttpApi[Route[Handler]]):
         body = await self._view_for(request).encoded(what, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
-    async def _application(self, request: Request, app: str) -> AsgiResponse:
+    async def _application(self, request: Request, app: str) -> Response:
         found = await self._view_for(request).application(service_of(app), _form(request))
         return await _found(request, found, f"Application {app!r} has no instances.")
 
-    async def _instance(self, request: Request, app: str, instance: str) -> AsgiResponse:
+    async def _instance(self, request: Request, app: str, instance: str) -> Response:
         found = self._view.instance(service_of(app), id_of(instance), _form(request))
         return await _found(request, found, f"Application {app!r} has no instance {instance!r}.")
 
-    async def _anywhere(self, request: Request, instance: str) -> AsgiResponse:
+    async def _anywhere(self, request: Request, instance: str) -> Response:
         found = await self._view.anywhere(id_of(instance), _form(request))
         return await _found(request, found, f"Instance {instance!r} does not exist.")
 
-    async def _with_address(self, field: str, request: Request, address: str) -> AsgiResponse:
+    async def _with_address(self, field: str, request: Request, address: str) -> Response:
         return await _sent(
             request, await self._view_for(request).with_address(field, address, _form(request))
         )
 
     # Writes
 
-    async def _register(self, request: Request, app: str) -> AsgiResponse:
+    async def _register(self, request: Request, app: str) -> Response:
         info = _posted_info(request, await _body(request))
         if info.app != app.upper():
             raise Invalid(
@@ -217,7 +216,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         # client's next heartbeat has a newer timestamp, and makes the client register again.
         async with self._registering.setdefault((instance.service, instance.id), asyncio.Lock()):
             await self._store_unless_older(instance, info)
-        return Response(status_code=204)
+        return BufferedResponse.of(status_code=204)
 
     async def _store_unless_older(self, instance: Instance, info: InstanceInfo) -> None:
         held = (self.reads.catalog.service(instance.service) or {}).get(instance.id)
@@ -238,14 +237,16 @@ class EurekaApi(HttpApi[Route[Handler]]):
             await self.registry.set_health(instance.service, instance.id, health, why)
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
 
-    async def _renew(self, request: Request, app: str, instance: str) -> AsgiResponse:
+    async def _renew(self, request: Request, app: str, instance: str) -> Response:
         try:
             await self._refresh(request, app, instance)
         except (UnknownService, UnknownInstance, UnknownSession) as error:
             # Send the 404 without a body. Netflix's client tries to parse any body as an instance,
             # and if parsing fails, the client never registers again.
-            return Response(status_code=404, headers={"x-waypost-error": error.code})
-        return Response()
+            return BufferedResponse.of(
+                b"", 404, headers=[(b"x-waypost-error", error.code.encode())]
+            )
+        return BufferedResponse.of()
 
     async def _refresh(self, request: Request, app: str, instance: str) -> None:
         service, own_id = service_of(app), id_of(instance)
@@ -267,14 +268,14 @@ class EurekaApi(HttpApi[Route[Handler]]):
                 "The instance has changed since it was registered. Register it again."
             )
 
-    async def _cancel(self, request: Request, app: str, instance: str) -> AsgiResponse:  # noqa: ARG002
+    async def _cancel(self, request: Request, app: str, instance: str) -> Response:  # noqa: ARG002
         service, own_id = service_of(app), id_of(instance)
         require(Deregister(service, own_id))
         if not self.registry.is_connected(service, own_id):
             await self.registry.deregister(service, own_id)
-        return Response()
+        return BufferedResponse.of()
 
-    async def _override(self, request: Request, app: str, instance: str) -> AsgiResponse:
+    async def _override(self, request: Request, app: str, instance: str) -> Response:
         key, query = (service_of(app), id_of(instance)), _query(request)
         status, overrides = read_status(query.get("value", ""), "value"), self.registry.overrides
         require(SetHealth(*key, "passing"))
@@ -282,18 +283,18 @@ class EurekaApi(HttpApi[Route[Handler]]):
         record = (self.reads.catalog.service(key[0]) or {}).get(key[1])
         # Eureka's client libraries add their timestamp when they change their own status.
         is_own = "lastDirtyTimestamp" in query or (
-            record is not None and record.instance.host == request.scope["client"][0]
+            record is not None and record.instance.host == request.client.address
         )
         reason = _MAINTENANCE_REASONS.get(status)
         if reason and overrides.is_from_operator(key, looks_like_provider=is_own):
             await overrides.begin_maintenance(key, reason)
-            return Response()
+            return BufferedResponse.of()
         await self.registry.set_health(*key, *overriding(status))
         if not reason:
             await overrides.end_maintenance(key)
-        return Response()
+        return BufferedResponse.of()
 
-    async def _end_override(self, request: Request, app: str, instance: str) -> AsgiResponse:
+    async def _end_override(self, request: Request, app: str, instance: str) -> Response:
         key = service_of(app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
         health, why = health_of(read_status(value, "value"))
@@ -306,12 +307,12 @@ class EurekaApi(HttpApi[Route[Handler]]):
         if override_of(*declared) != "UNKNOWN" and not keeps_health:
             await self.registry.set_health(*key, health, why)
         await self.registry.overrides.end_maintenance(key)
-        return Response()
+        return BufferedResponse.of()
 
-    async def _merge_metadata(self, request: Request, app: str, instance: str) -> AsgiResponse:
+    async def _merge_metadata(self, request: Request, app: str, instance: str) -> Response:
         values = OperatorValues(meta=own_meta(_query(request)))
         await self.registry.overrides.change(service_of(app), id_of(instance), values)
-        return Response()
+        return BufferedResponse.of()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
         """Return the health and reason that were set on an instance, ignoring its health checks.
@@ -330,7 +331,7 @@ def _query(request: Request) -> dict[str, str]:
     Unknown parameters are accepted, because Eureka client libraries send various additional
     parameters.
     """
-    return dict(query_pairs(request.scope["query_string"]))
+    return dict(query_pairs(request.query_string))
 
 
 def _form(request: Request) -> Form:
@@ -341,13 +342,13 @@ def _accepts_gzip(request: Request) -> bool:
     return "gzip" in request.headers.get("accept-encoding", "").lower()
 
 
-async def _found(request: Request, body: bytes | list[bytes] | None, missing: str) -> AsgiResponse:
+async def _found(request: Request, body: bytes | list[bytes] | None, missing: str) -> Response:
     if body is None:
         raise UnknownInstance(missing)
     return await _sent(request, [body] if isinstance(body, bytes) else body)
 
 
-async def _sent(request: Request, body: list[bytes]) -> AsgiResponse:
+async def _sent(request: Request, body: list[bytes]) -> Response:
     if _accepts_gzip(request) and is_worth_packing(body):
         return ChunkedResponse(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
     return ChunkedResponse(body, _MEDIA[_form(request)])

@@ -1,24 +1,24 @@
-"""The base class and response types for HTTP-based APIs.
+"""The base class of the HTTP-based APIs, and the responses that are sent in several parts.
 
-Each API is an ASGI application that serves all paths under its prefix and formats errors according
-to its own protocol. The base class implements the request checks and routing that all APIs share.
+Each API serves all paths under its prefix and formats errors according to its own protocol. The
+base class implements the request checks and routing that all APIs share.
 """
 
 import asyncio
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Generic, Protocol, Self, TypeVar
 
 import msgspec
-from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
 
-from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.errors import WrongMethod, error_response
+from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.api.http_server.requests import check_head, check_origin
-from waypost._server.api.http_server.router import AnyRoute, Router
-from waypost._server.registry.chunking import cooperatively, joined
+from waypost._server.api.http_server.responses import BufferedResponse, Headers
+from waypost._server.api.http_server.router import AnyRoute, PathRoutes, Router
+from waypost._server.registry.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import WaypostError
 
@@ -27,48 +27,21 @@ log = logging.getLogger("waypost.api.http")
 BUFFERED_BYTES_MAX: Final = 1 << 20
 """The size of the largest body that is written at once. Encrypting it takes about one slice."""
 
-Header = tuple[bytes, bytes]
-Headers = list[Header]
 
-
-class AsgiResponse(Protocol):
-    """An ASGI response with a known status code."""
+class StreamedResponse(Protocol):
+    """A response that writes its body in several parts."""
 
     @property
     def status_code(self) -> int:
         """The HTTP status code."""
         ...
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def send(self, request: Request) -> None:
         """Send the response."""
         ...
 
 
-class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
-    """A response whose whole body is in memory."""
-
-    status_code: int
-    headers: Headers
-    body: bytes
-
-    @staticmethod
-    def of(
-        body: bytes = b"",
-        status_code: int = 200,
-        content_type: bytes = b"",
-        headers: Iterable[Header] = (),
-    ) -> "BufferedResponse":
-        """Create a response, adding Content-Length and Content-Type to ``headers``."""
-        all_headers = [*headers, (b"content-length", b"%d" % len(body))]
-        if content_type:
-            all_headers.append((b"content-type", content_type))
-        return BufferedResponse(status_code, all_headers, body)
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
-        """Send the response."""
-        start = {"type": "http.response.start", "status": self.status_code, "headers": self.headers}
-        await send(start)
-        await send({"type": "http.response.body", "body": self.body})
+Response = BufferedResponse | StreamedResponse
 
 
 class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
@@ -79,17 +52,20 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
     headers: Headers = []
     status_code: int = 200
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+    async def send(self, request: Request) -> None:
         """Send the response."""
-        left = sum(map(len, self.parts))
-        headers = [*self.headers, (b"content-length", b"%d" % left)]
-        headers.append((b"content-type", self.content_type))
-        start = {"type": "http.response.start", "status": self.status_code, "headers": headers}
+        size = sum(map(len, self.parts))
+        headers = [*self.headers, (b"content-type", self.content_type)]
+        if size <= CHUNK_BYTES:
+            request.respond(BufferedResponse(self.status_code, headers, b"".join(self.parts)))
+            return
         # Responses from a cache share their parts, so the largest part identifies the memory.
-        await send(start | {"retained": (left, id(max(self.parts, key=len, default=b"")))})
+        request.start_response(
+            self.status_code, headers, size, (size, id(max(self.parts, key=len)))
+        )
         async for chunk in cooperatively(joined(self.parts)):
-            left -= len(chunk)
-            await send({"type": "http.response.body", "body": chunk, "more_body": left > 0})
+            await request.write(chunk)
+        request.end_response()
 
 
 def compacted(parts: list[bytes]) -> list[bytes]:
@@ -97,7 +73,7 @@ def compacted(parts: list[bytes]) -> list[bytes]:
     return [b"".join(parts)] if sum(map(len, parts)) <= BUFFERED_BYTES_MAX else parts
 
 
-def response_of(parts: list[bytes], content_type: bytes, headers: Headers) -> AsgiResponse:
+def response_of(parts: list[bytes], content_type: bytes, headers: Headers) -> Response:
     """Return a successful response, which is written in chunks if it has several parts."""
     if len(parts) == 1:
         return BufferedResponse.of(parts[0], 200, content_type, headers)
@@ -108,10 +84,10 @@ AtOnce = BufferedResponse | asyncio.Future[None] | None
 """The return type of ``at_once``, which tries to handle a request without creating a task.
 
 If the result is a response, the connection sends it immediately. If the result is None, the request
-is handled by a regular ASGI call. If the result is a future, the connection waits for the future
-and then calls ``at_once`` again with the future in ``scope["awaited"]``.
+goes to its route's handler. If the result is a future, the connection waits for the future and then
+calls ``at_once`` again with the future in ``request.awaited``.
 """
-Handler = Callable[..., Awaitable[AsgiResponse]]
+Handler = Callable[..., Awaitable[Response]]
 """A request handler.
 
 It receives the request as its first argument and the path parameters as keyword arguments.
@@ -148,7 +124,7 @@ class HttpApi(ABC, Generic[_Route]):
         cached entry against ``reads`` before using the entry.
         """
 
-    def at_once(self, scope: Scope) -> AtOnce:  # noqa: ARG002
+    def at_once(self, request: Request) -> AtOnce:  # noqa: ARG002
         """Try to handle a request synchronously, without creating a task.
 
         This method is only called for requests without a body. Return None if the request needs the
@@ -160,54 +136,46 @@ class HttpApi(ABC, Generic[_Route]):
         """Complete all long-polling requests before shutdown, and stop new ones from blocking."""
         return
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one ASGI request."""
-        try:
-            response = await self.respond(Request(scope, receive))
-        except ClientGone:
-            return
-        await response(scope, receive, send)
-
-    async def respond(self, request: Request) -> AsgiResponse:
-        """Return the response to a request, converting errors to error responses.
+    async def respond(self, request: Request) -> Response:
+        """Find the route for a request and call its handler, converting errors to responses.
 
         Raise ``ClientGone`` if the client disconnects first.
         """
+        started_s, resource = request.awaited_since or time.perf_counter(), None
         try:
-            check_head(request.scope)
-            if "awaited" in request.scope:
-                request.scope["awaited"].result()  # Re-raise the future's error, if any.
-            return await self.perform(request)
+            check_head(request.head)
+            found = self.router.find(path := self.path_of(request))
+            if found is None:
+                raise self.unknown_route(path)
+            resource, parameters = found
+            if request.awaited is not None:
+                request.awaited.result()  # Re-raise the future's error, if any.
+            route = resource.methods.get(request.method)
+            if route is None:
+                response = self.other_method(request.method, resource.methods)
+            else:
+                if request.method not in _SAFE_METHODS and self.preflight is None:
+                    check_origin(request.headers)
+                response = await self.call(route, request, parameters)
         except ClientGone:
             raise
         except Exception as error:
             if not isinstance(error, WaypostError):
                 log.error("A request failed with an unexpected error.", exc_info=error)
-            return self.error_response(error)
-
-    async def perform(self, request: Request) -> AsgiResponse:
-        """Find the route for a request and call its handler.
-
-        The request line and headers must already have been validated by ``check_head``.
-        """
-        path = self.path_of(request.scope)
-        found = self.router.find(path)
-        if found is None:
-            raise self.unknown_route(path)
-        resource, parameters = found
-        route = resource.methods.get(request.method)
-        if route is None:
-            return self.other_method(request.method, resource.methods)
-        if request.method not in _SAFE_METHODS and self.preflight is None:
-            check_origin(request)
-        return await self.call(route, request, parameters)
+            response = self.error_response(error)
+        self.observe(resource, request.method, response.status_code, started_s)
+        return response
 
     # Hooks for subclasses
 
-    def path_of(self, scope: Scope) -> str:
+    def path_of(self, request: Request) -> str:
         """Return the request path to match against the routes."""
-        path: str = scope["path"]
-        return path
+        return request.path
+
+    def observe(
+        self, resource: PathRoutes[_Route] | None, method: str, status: int, started_s: float
+    ) -> None:
+        """Record a request that started at a ``perf_counter`` time. Its path may be unknown."""
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
         """Return the token hashes that a request provides through the protocol's login mechanism.
@@ -216,18 +184,18 @@ class HttpApi(ABC, Generic[_Route]):
         """
         return []
 
-    async def call(
+    def call(
         self, route: _Route, request: Request, parameters: dict[str, str]
-    ) -> AsgiResponse:
+    ) -> Awaitable[Response]:
         """Call the route's handler with the request and its path parameters."""
-        response: AsgiResponse = await route.handler(request, **parameters)
+        response: Awaitable[Response] = route.handler(request, **parameters)
         return response
 
-    def other_method(self, method: str, allowed: Iterable[str]) -> AsgiResponse:
+    def other_method(self, method: str, allowed: Iterable[str]) -> Response:
         """Handle a request whose method is not allowed for its path."""
         raise WrongMethod(method, allowed)
 
-    def error_response(self, error: Exception) -> AsgiResponse:
+    def error_response(self, error: Exception) -> BufferedResponse:
         """Return the response for an error. The default format is plain text."""
         return error_response(error)
 

@@ -1,8 +1,8 @@
-"""An HTTP/1.1 server connection that passes requests to an ASGI application in order.
+"""An HTTP/1.1 server connection that passes requests to a dispatcher in order.
 
 Requests are parsed by ``httptools``, which wraps llhttp, the strict parser from Node.js. The
-connection is hand-written because no existing ASGI server fits. Granian lowercases response header
-names, which breaks some scripts (see ``exchange``). Uvicorn does not limit the size of the request
+connection is hand-written because no ASGI server fits. Granian lowercases response header
+names, which breaks some scripts (see ``request``). Uvicorn does not limit the size of the request
 head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client does), and makes a
 read about 20% more expensive.
 
@@ -17,25 +17,26 @@ import re
 import time
 from collections import deque
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, Any, Final, cast
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import unquote_to_bytes
 
 import httptools
-from starlette.types import Scope
 
-from waypost._server.api.http_server.app import BufferedResponse
-from waypost._server.api.http_server.exchange import (
-    HEADER_BYTES,
-    Exchange,
-    head_of,
-    head_of_repeated,
-)
+from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
+from waypost._server.api.http_server.request import (
+    HEADER_BYTES,
+    ClientGone,
+    HttpClient,
+    Request,
+    RequestHead,
+)
+from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.registry.auth.connections import host_of
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.unread import write_to_tls
-from waypost._server.registry.chunking import pause
 from waypost._server.registry.operations.agents import ForwardingAgent
 from waypost._server.registry.scheduler import Priority, scheduler
 from waypost.errors import Overloaded
@@ -74,6 +75,7 @@ _NOT_READ: Final = (
     b"HTTP/1.1 421 Misdirected Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 )
 """Tells an agent that a request that crosses the closing of its connection is safe to repeat."""
+_PERCENT: Final = ord("%")
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 
 
@@ -100,13 +102,14 @@ class HttpConnection(asyncio.Protocol):
         self._scheduler = scheduler()
         self._unparsed: deque[bytes] = deque()
         """The input that is waiting for a time slice or for earlier requests to finish."""
-        self._is_deferred = False
+        self._is_deferred = self._is_processing = self._is_paused = False
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
-        self._common: dict[str, Any] = {"operator": operator, "agent": agent}
-        """The ASGI scope entries that all requests on this connection share."""
+        self._operator, self._agent = operator, agent
+        self._client: HttpClient
         self._url = b""
-        self._headers: list[tuple[bytes, bytes]] = []
+        self._headers: dict[str, str] = {}
+        self._header_count = self._header_bytes = 0
         self._method = b""
         """The request's original method, if the parser does not support it."""
         self._head_bytes = 0
@@ -123,9 +126,9 @@ class HttpConnection(asyncio.Protocol):
         cache.
         """
         self._replays = False
-        self._reading: Exchange | None = None
+        self._reading: Request | None = None
         """The request whose body is still being received."""
-        self._exchanges: deque[Exchange] = deque()
+        self._requests: deque[Request] = deque()
         """The pending requests, in order. Only the first is being handled."""
         self._is_discarding = False
         """True if the connection is closing and further input is discarded."""
@@ -139,17 +142,19 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         client_info = self._dispatcher.connection_tracker.enter_by("http", transport)
-        self._common |= {
-            "client": (client_info.address, 0),
-            "client_info": client_info,
-            "is_exposed": client_info.is_exposed,
-            "own_host": host_of(transport.get_extra_info("sockname")),
-        }
+        self._client = HttpClient(
+            address=client_info.address,
+            info=client_info,
+            scheme=self._scheme,
+            is_exposed=client_info.is_exposed,
+            own_host=host_of(transport.get_extra_info("sockname")),
+            operator=self._operator,
+            agent=self._agent,
+        )
         if self._server.is_full:
             self._refuse(503, "This node has reached its connection limit. Try another node.")
             return
-        if self._common["operator"] is None:
-            self._common["server"] = transport.get_extra_info("sockname")[:2]
+        if self._operator is None:
             try:
                 client_info.count_as_unauthenticated()
             except Overloaded as error:
@@ -174,23 +179,22 @@ class HttpConnection(asyncio.Protocol):
 
     def _release(self) -> None:
         self._server.connections.discard(self)
-        if "client_info" in self._common:
-            self._common["client_info"].leave()
+        self._client.info.leave()
         if self._timer is not None:
             self._timer.cancel()
         self._stop_head_timer()
-        for exchange in self._exchanges:
-            exchange.leave()
+        for request in self._requests:
+            request.leave()
         self.resume_writing()
         # Break the reference cycles, because full garbage collections are rare on a busy node.
-        self._exchanges.clear()
+        self._requests.clear()
         self._reading, self._parser = None, httptools.HttpRequestParser(None)
 
     def close(self) -> None:
         """Close the connection unless a request is in progress."""
         transport = self._transport
-        if transport is not None and not self._exchanges and not transport.is_closing():
-            if self._common["agent"] is not None:
+        if transport is not None and not self._requests and not transport.is_closing():
+            if self._agent is not None:
                 self._is_discarding = True
                 transport.write(_NOT_READ)
             transport.close()
@@ -202,7 +206,7 @@ class HttpConnection(asyncio.Protocol):
     def _check_idle(self) -> None:
         """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = self._server.idle_s
-        if not self._exchanges:
+        if not self._requests:
             left_s += self._idle_since_s - self._loop.time()
         if left_s > 0:
             self._timer = self._loop.call_later(left_s, self._check_idle)
@@ -217,8 +221,8 @@ class HttpConnection(asyncio.Protocol):
         elif self._is_discarding or (len(data) <= _PARSED_AT_ONCE and self._scheduler.has_time()):
             self._parse(data)
             return
-        steps = range(0, len(data), _PARSED_AT_ONCE)
-        self._unparsed.extend(data[at : at + _PARSED_AT_ONCE] for at in steps)
+        for at in range(0, len(data), _PARSED_AT_ONCE):
+            self._unparsed.append(data[at : at + _PARSED_AT_ONCE])
         self._defer()
 
     def _defer(self) -> None:
@@ -228,9 +232,9 @@ class HttpConnection(asyncio.Protocol):
 
     def _priority(self) -> Priority:
         """Return the priority of the next request. Writes and probes must not wait for reads."""
-        if self._exchanges:
-            scope = self._exchanges[0].scope
-            is_read = scope["method"] == "GET" and scope["path"] not in ("/healthz", "/readyz")
+        if self._requests:
+            first = self._requests[0]
+            is_read = first.method == "GET" and first.path not in ("/healthz", "/readyz")
         else:
             start = self._unparsed[0] if self._unparsed else b""
             is_read = start.startswith(b"GET") and not start.startswith(
@@ -241,12 +245,13 @@ class HttpConnection(asyncio.Protocol):
     def _continue(self) -> None:
         """Handle the requests and the input that were left over from an earlier slice."""
         self._is_deferred = False
-        self._process_pending()
-        while self._unparsed and (len(self._exchanges) < 2 or self._is_discarding):
+        if self._requests:
+            self._process_pending()
+        while self._unparsed and (len(self._requests) < 2 or self._is_discarding):
             self._parse(self._unparsed.popleft())
             if not self._scheduler.has_time():
                 break
-        is_full = len(self._exchanges) > 1 or (self._reading is not None and self._reading.is_full)
+        is_full = len(self._requests) > 1 or (self._reading is not None and self._reading.is_full)
         if self._is_discarding or not is_full:
             self.resume_reading()
         self._count_input()
@@ -257,18 +262,24 @@ class HttpConnection(asyncio.Protocol):
             if self._linger_bytes_left < 0:
                 self.abort()
             return
-        was_in_request, read = self._is_in_request, len(self._exchanges)
+        was_in_request, read = self._is_in_request, len(self._requests)
         is_between = not (was_in_request or read or self._drained)
-        if is_between and self._respond_to_repeated(data):
-            return
         self._chunk = data if is_between and len(data) <= REPEATED_BYTES_MAX else b""
+        if self._chunk and (head := self._server.repeated.get(data)) is not None:
+            request = Request(self, self._client, head)
+            request.is_complete = True
+            self._requests.append(request)
+            self._process_pending()
+            if self._requests:
+                self._count_input()
+            return
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
             self._replay(data[upgrade.args[0] :])
         except httptools.HttpParserInvalidMethodError as error:
             found = _UNKNOWN_METHOD.match(data)
-            if found is None or was_in_request or len(self._exchanges) != read:
+            if found is None or was_in_request or len(self._requests) != read:
                 self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
                 return
             self._method = found[1]
@@ -276,15 +287,17 @@ class HttpConnection(asyncio.Protocol):
             self._parse(b"PATCH" + data[found.end(1) :])
         except httptools.HttpParserError as error:
             self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
+        if self._reading is not None:  # Authenticate the client before it sends the whole body.
+            self._process_pending()
         if self._is_in_request and not self._is_discarding:
             self._check_head(len(data))
-        if self._is_in_request or self._exchanges or self._held_bytes:
+        if self._is_in_request or self._requests or self._held_bytes:
             self._count_input()
 
     def _check_head(self, received: int) -> None:
         """Limit the size of an unfinished head or of trailers, and the time to receive a head."""
         self._head_bytes += received
-        if self._head_bytes > self._server.head_bytes_max or len(self._headers) > HEADER_FIELDS_MAX:
+        if self._head_bytes > self._server.head_bytes_max or self._header_count > HEADER_FIELDS_MAX:
             self._refuse(
                 431,
                 f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes or "
@@ -294,7 +307,7 @@ class HttpConnection(asyncio.Protocol):
             self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
 
     def _head_timed_out(self) -> None:
-        if self._exchanges or self._unparsed or self._drained:  # The server has stopped reading.
+        if self._requests or self._unparsed or self._drained:  # The server has stopped reading.
             self._head_timer = self._loop.call_later(HEAD_TIMEOUT_S, self._head_timed_out)
         else:
             self._refuse(408, f"The request headers did not arrive within {HEAD_TIMEOUT_S:g} s.")
@@ -306,49 +319,26 @@ class HttpConnection(asyncio.Protocol):
 
     def _count_input(self) -> None:
         """Count the requests that are unfinished or waiting toward the client's limit."""
-        size = self._head_bytes + HEADER_BYTES * len(self._headers) if self._head_timer else 0
-        if self._exchanges:
-            first = self._exchanges[0]
+        size = self._head_bytes + HEADER_BYTES * self._header_count if self._head_timer else 0
+        if self._requests:
+            first = self._requests[0]
             size += max(first.held_bytes - _FREE_BYTES, 0)
             if first.task is not None or self._drained is not None:
-                if len(self._exchanges) > 1:
-                    size += _QUEUED_BYTES * len(self._exchanges) + self._exchanges[1].held_bytes
-                if len(self._exchanges) > 1 or first.is_full:
+                if len(self._requests) > 1:
+                    size += _QUEUED_BYTES * len(self._requests) + self._requests[1].held_bytes
+                if len(self._requests) > 1 or first.is_full:
                     size += _PARSED_AT_ONCE * len(self._unparsed)
-        if size == self._held_bytes or self._is_discarding or self._common["operator"] is not None:
+        if size == self._held_bytes or self._is_discarding or self._operator is not None:
             return
         try:
-            self._common["client_info"].hold(UNFINISHED, size)
+            self._client.info.hold(UNFINISHED, size)
             self._held_bytes = size
         except Overloaded as error:
             # A write that has arrived completely is already running, and needs its response.
-            if len(self._exchanges) != 1 or self._head_timer or self._exchanges[0].can_be_refused:
+            if len(self._requests) != 1 or self._head_timer or self._requests[0].can_be_refused:
                 self._refuse(429, error.message)
 
-    def _respond_to_repeated(self, data: bytes) -> bool:
-        """Handle a request without parsing it if it is byte-identical to an earlier request.
-
-        Polling clients send the same request repeatedly, and parsing a request takes longer than
-        sending a cached response. Return True if the request was handled.
-        """
-        scope = self._server.repeated.get(data)
-        if scope is None:
-            return False
-        if self._dispatcher.mode != "open":
-            scope = {**scope, **self._common}
-        response = self._dispatcher.at_once(scope)
-        if isinstance(response, BufferedResponse):
-            self.write([head_of_repeated(response), response.body])
-            self._idle_since_s = self._loop.time()
-        elif response is not None:
-            exchange = Exchange(self, {**scope, **self._common}, keeps=True)
-            exchange.complete()
-            self._exchanges.append(exchange)
-            self._process_after(response)
-        return response is not None
-
     def on_message_begin(self) -> None:
-        self._url, self._headers = b"", []
         self._is_in_request, self._head_bytes = True, 0
 
     def on_url(self, url: bytes) -> None:
@@ -356,7 +346,11 @@ class HttpConnection(asyncio.Protocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if self._reading is None:  # The parser also reports trailers through this callback.
-            self._headers.append((name.lower(), value.rstrip(b" \t")))
+            self._header_count += 1
+            self._header_bytes += len(name) + len(value)
+            key, text = name.decode().lower(), value.rstrip(b" \t").decode("latin-1")
+            if self._headers.setdefault(key, text) != text:  # RFC 9110, section 5.3
+                self._headers[key] += f", {text}"
 
     def on_headers_complete(self) -> None:
         self._head_bytes = 0
@@ -365,11 +359,13 @@ class HttpConnection(asyncio.Protocol):
         if self._parser.should_upgrade():
             self._replays = True
             return
-        exchange = Exchange(self, self._scope(), keeps=self._parser.should_keep_alive())
-        self._reading = exchange
-        self._exchanges.append(exchange)
-        if exchange.has_body:
-            self._process_pending()
+        # The chunk of a request with an unknown method names a substitute, so don't cache it.
+        is_repeatable = bool(self._chunk) and not self._method
+        head = self._head()
+        self._reading = Request(self, self._client, head)
+        self._requests.append(self._reading)
+        if is_repeatable and not head.has_body:
+            self._server.repeated.keep(self._chunk, head)
 
     def on_body(self, body: bytes) -> None:
         if self._reading is not None:
@@ -380,9 +376,11 @@ class HttpConnection(asyncio.Protocol):
         if self._reading is not None:
             self._reading.complete()
         self._reading, self._is_in_request = None, False
-        if not self._replays:  # An idle connection must not keep the head of its last request.
-            self._url, self._headers = b"", []
         self._process_pending()
+
+    def _forget_head(self) -> None:
+        self._url, self._headers = b"", {}
+        self._header_count = self._header_bytes = 0
 
     def _replay(self, rest: bytes) -> None:
         """Parse a request again without its ``Upgrade`` header.
@@ -396,30 +394,33 @@ class HttpConnection(asyncio.Protocol):
         self._replays = False
         target = self._parser.get_method() + b" " + self._url
         head = [target + b" HTTP/" + self._parser.get_http_version().encode()]
-        head += [name + b": " + value for name, value in self._headers if name != b"upgrade"]
+        del self._headers["upgrade"]
+        head += [f"{name}: {value}".encode("latin-1") for name, value in self._headers.items()]
+        self._forget_head()
         self._parser = httptools.HttpRequestParser(self)
         self._parse(b"\r\n".join(head) + b"\r\n\r\n" + rest)
 
-    def _scope(self) -> Scope:
-        url = self._url
+    def _head(self) -> RequestHead:
+        url, headers, parser = self._url, self._headers, self._parser
         if not url.startswith(b"/") and url != b"*":
             url = url[url.find(b"/", url.find(b"//") + 2) :]  # Strip "http://host".
         raw_path, _, query = url.partition(b"?")
-        method, self._method = self._method or self._parser.get_method(), b""
-        decoded = unquote_to_bytes(raw_path) if b"%" in raw_path else raw_path
-        return {
-            "type": "http",
-            "asgi": {"version": "3.0", "spec_version": "2.3"},
-            "http_version": self._parser.get_http_version(),
-            "method": method.decode(),
-            "scheme": self._scheme,
-            "path": decoded.decode("utf-8", "replace"),
-            "raw_path": raw_path,
-            "query_string": query,
-            "root_path": "",
-            "headers": self._headers,
-            **self._common,
-        }
+        method, self._method = self._method or parser.get_method(), b""
+        decoded = unquote_to_bytes(raw_path) if _PERCENT in raw_path else raw_path
+        head = RequestHead(
+            method.decode(),
+            decoded.decode("utf-8", "replace"),
+            raw_path,
+            query,
+            headers,
+            self._header_count,
+            self._header_bytes,
+            headers.get("content-length", "0") != "0" or "transfer-encoding" in headers,
+            parser.get_http_version(),
+            parser.should_keep_alive(),
+        )
+        self._forget_head()
+        return head
 
     def _process_pending(self) -> None:
         """Handle pending requests in order until a request cannot finish immediately.
@@ -427,53 +428,58 @@ class HttpConnection(asyncio.Protocol):
         No requests are handled while the write buffer is full, because their responses would
         accumulate in memory.
         """
-        while self._exchanges and self._drained is None and not self._is_discarding:
-            exchange = self._exchanges[0]
-            if exchange.task is not None:
-                break
-            if len(self._exchanges) > 1 and not self._scheduler.has_time():
-                self._defer()
-                break
-            response = None if exchange.has_body else self._dispatcher.at_once(exchange.scope)
-            if response is None:
-                exchange.task = self._loop.create_task(self._respond(exchange))
-                break
-            if exchange.keeps and "awaited" not in exchange.scope:
-                self._server.repeated.keep(self._chunk, exchange.scope)
-            if isinstance(response, BufferedResponse):
-                exchange.respond(response)
-            else:
-                self._process_after(response)
-        if len(self._exchanges) > 1:
+        if self._is_processing:
+            return
+        self._is_processing = True
+        try:
+            while self._requests and self._drained is None and not self._is_discarding:
+                request = self._requests[0]
+                if request.task is not None:
+                    break
+                if len(self._requests) > 1 and not self._scheduler.has_time():
+                    self._defer()
+                    break
+                self._process(request)
+        finally:
+            self._is_processing = False
+        if len(self._requests) > 1:
             self.pause_reading()
             self._count_input()
 
-    def _process_after(self, future: "asyncio.Future[None]") -> None:
-        """Suspend the first pending request until ``future`` is done."""
-        exchange = self._exchanges[0]
-        exchange.task = exchange.scope["awaited"] = future
-        exchange.scope["awaited_since"] = time.perf_counter()
-        future.add_done_callback(self._end_wait)
+    def _process(self, request: Request) -> None:
+        response = None if request.head.has_body else self._dispatcher.at_once(request)
+        if response is None:
+            serving = self._dispatcher.serve(request)
+            request.task = task = EagerTask(self._loop, serving, partial(self._served, request))
+            task.start()
+        elif isinstance(response, BufferedResponse):
+            request.respond(response)
+        else:
+            request.task = request.awaited = response
+            request.awaited_since = time.perf_counter()
+            response.add_done_callback(self._end_wait)
 
     def _end_wait(self, _: object) -> None:
         if self._is_discarding:
             return
-        self._exchanges[0].task = None
+        self._requests[0].task = None
         if self._scheduler.has_time():
             self.resume_reading()
             self._process_pending()
         else:
             self._defer()
 
-    async def _respond(self, exchange: Exchange) -> None:
-        try:
-            await pause(self._priority())
-            await self._dispatcher(exchange.scope, exchange.receive, exchange.send)
-        except Exception as error:
+    def _served(self, request: Request, error: BaseException | None) -> None:
+        """Continue with the next request after a handler has ended."""
+        if error is not None and not isinstance(error, ClientGone | asyncio.CancelledError):
             log.error("A request failed with an unexpected error.", exc_info=error)
-        finally:
-            if not exchange.is_over:
-                self.abort()
+        if not request.is_over:
+            self._is_discarding = True
+            self.abort()
+        request.task = None  # This breaks a reference cycle.
+        self.resume_reading()
+        if self._requests:
+            self._process_pending()
 
     # Responses
 
@@ -489,7 +495,7 @@ class HttpConnection(asyncio.Protocol):
             # Without TLS, the transport refers to the body, which other connections may share.
             self._unread = max(parts, key=len, default=b"") if self._scheme == "http" else b""
             shared = id(self._unread) if self._unread else None
-            self._common["client_info"].note_unread(transport.get_write_buffer_size(), shared)
+            self._client.info.note_unread(transport.get_write_buffer_size(), shared)
 
     async def drained(self, size: int = 0, response: Hashable = None) -> None:
         """Wait until the write buffer has been flushed to the socket.
@@ -504,7 +510,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(1, 0)
         if self._drained is not None:
             if size:
-                self._common["client_info"].note_unread(size, response)
+                self._client.info.note_unread(size, response)
             await self._drained
 
     def pause_writing(self) -> None:
@@ -517,39 +523,36 @@ class HttpConnection(asyncio.Protocol):
         if self._drained is not None and not self._drained.done():
             self._drained.set_result(None)
         if self._drained is not None:
-            self._common["client_info"].note_unread(0)
+            self._client.info.note_unread(0)
         self._drained, self._unread = None, b""
         self._process_pending()
-        if len(self._exchanges) < 2:
+        if len(self._requests) < 2:
             self.resume_reading()
 
     def pause_reading(self) -> None:
         """Stop reading from the socket."""
         if self._transport is not None:
+            self._is_paused = True
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         """Continue with the unparsed input, or read from the socket if there is none."""
         if self._unparsed:
             self._defer()
-        elif self._transport is not None and not self._transport.is_closing():
+        elif self._is_paused and self._transport is not None and not self._transport.is_closing():
+            self._is_paused = False
             self._transport.resume_reading()
 
-    def completed(self, exchange: Exchange) -> None:
-        """Finish the current request, then start the next request or close the connection."""
-        self._exchanges.popleft()
+    def completed(self, request: Request) -> None:
+        """Finish the current request, and close the connection if it was the last one."""
+        self._requests.popleft()
         if self._held_bytes:
             self._held_bytes = 0
-            self._common["client_info"].hold(UNFINISHED, 0)
-        if not exchange.keeps or self._server.is_closing or exchange is self._reading:
+            self._client.info.hold(UNFINISHED, 0)
+        if not request.keeps or self._server.is_closing or request is self._reading:
             self._end()
             return
         self._idle_since_s = self._loop.time()
-        # A request without a task was handled inside the loop in _process_pending, and that loop
-        # starts the next request. After a request with a task, the loop must be restarted here.
-        if exchange.task is not None:
-            self.resume_reading()
-            self._process_pending()
 
     def _refuse(self, status: int, why: str) -> None:
         """Send a plain-text error response and close the connection.
@@ -557,8 +560,8 @@ class HttpConnection(asyncio.Protocol):
         The error is omitted if the client could mistake it for the outcome of an earlier write, or
         if a response has already begun.
         """
-        is_about_first = len(self._exchanges) == 1 and (status == 429 or self._reading is not None)
-        if not self._exchanges or (is_about_first and self._exchanges[0].can_be_refused):
+        is_about_first = len(self._requests) == 1 and (status == 429 or self._reading is not None)
+        if not self._requests or (is_about_first and self._requests[0].can_be_refused):
             body = why.encode("ascii", "replace")
             headers = [(b"content-type", b"text/plain"), (b"content-length", b"%d" % len(body))]
             self.write([head_of(status, [*headers, (b"connection", b"close")]), body])
@@ -573,10 +576,10 @@ class HttpConnection(asyncio.Protocol):
         assert self._transport is not None
         is_whole = not self._is_in_request
         self._is_discarding = True
-        self._url, self._headers = b"", []
+        self._forget_head()
         self._stop_head_timer()
-        for exchange in self._exchanges:
-            exchange.leave()
+        for request in self._requests:
+            request.leave()
         if is_whole or self._transport.is_closing():
             self._transport.close()
         else:

@@ -1,30 +1,21 @@
-"""Detect clients that disconnect before their response is complete."""
+"""Stop the work for a response when its client disconnects."""
 
 import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from starlette.types import Receive
-
-
-class ClientGone(Exception):
-    """The client disconnected, so no response is needed."""
-
-
-async def disconnected(receive: Receive) -> None:
-    """Wait until the client disconnects, discarding the rest of the request body."""
-    while (await receive())["type"] != "http.disconnect":
-        pass
+from waypost._server.api.http_server.request import Request
 
 
 async def run_until_disconnect(
-    work: Coroutine[Any, Any, None], receive: Receive, *ends: Coroutine[Any, Any, object]
+    work: Coroutine[Any, Any, None], request: Request, *ends: Coroutine[Any, Any, object]
 ) -> None:
     """Run ``work`` until it finishes, the client disconnects, or one of ``ends`` returns.
 
     Exceptions from ``work`` propagate to the caller.
     """
-    tasks = [asyncio.create_task(each) for each in (work, disconnected(receive), *ends)]
+    tasks: list[asyncio.Future[Any]] = [asyncio.create_task(each) for each in (work, *ends)]
+    tasks.append(request.disconnected())
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:

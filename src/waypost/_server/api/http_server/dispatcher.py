@@ -1,21 +1,16 @@
 """Authenticate HTTP requests and dispatch them to an API by path prefix."""
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from starlette.requests import Request
-from starlette.responses import PlainTextResponse
-from starlette.types import Message, Receive, Scope, Send
-
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
-from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import sender_of
-from waypost._server.api.http_server.tokens import consul_token, sent_token
-from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.api.http_server.responses import TEXT, BufferedResponse
+from waypost._server.api.http_server.tokens import consul_token, query_token, sent_token
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
@@ -30,7 +25,7 @@ The cache is cleared when it is full, so memory use does not grow with the numbe
 
 
 class ApiDispatcher:
-    """The ASGI application for a node's HTTP port, which all HTTP-based APIs share."""
+    """The handler of a node's HTTP port, which all HTTP-based APIs share."""
 
     def __init__(
         self,
@@ -55,123 +50,122 @@ class ApiDispatcher:
         self._hosts = hosts
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
-        self._requests: dict[asyncio.Task[object], tuple[Principal | None, Grants | None]] = {}
-        """The requests in progress, keyed by task.
-
-        Each value holds the request's principal and the grants that the principal had when the
-        request started.
-        """
+        self._requests: dict[Request, tuple[Principal | None, Grants | None]] = {}
+        """The principal of each request in progress, and its grants when the request started."""
         self._filtered: dict[tuple[str, AnyApi], AnyApi] = {}
         """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
+        self._access_version = 0
+        """A number that changes with the mode and with any identity."""
         self.mode: AuthMode = "open"
 
-    def at_once(self, scope: Scope) -> AtOnce:
-        """Try to handle a request synchronously, without creating a task.
+    def at_once(self, request: Request) -> AtOnce:
+        """Try to respond to a read from a cache. Return None if the request needs ``serve``.
 
-        This method is only called for requests without a body. Return None if the request needs the
-        regular asynchronous handler.
+        The connection calls this method only for requests without a body.
         """
+        if request.method != "GET":
+            return None
+        api = self._api_for(request)
         try:
             if self.mode == "open":
-                self._hosts.check(scope)
-                return self._api_for(scope).at_once(scope)
-            if scope["method"] != "GET" or scope["path"] in _HEALTH_PATHS:
+                self._hosts.check(request.headers)
+                return api.at_once(request)
+            if api.has_login or request.path in _HEALTH_PATHS:
                 return None
-            if self._api_for(scope).has_login:
-                return None
-            principal = self._principal_of(self._proxies.as_sent(scope))
-            return self._filtered_for(principal, self._api_for(scope)).at_once(scope)
+            self._unwrap(request)
+            return self._filtered_for(self._principal_of(request, api), api).at_once(request)
         except WaypostError:
             return None
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Authenticate a request and pass it to its API."""
-        api = self._api_for(scope)
-        if api.preflight is not None and scope["method"] == "OPTIONS":
-            await api.preflight(scope, receive, send)
+    async def serve(self, request: Request) -> None:
+        """Authenticate a request, pass it to its API, and send the response."""
+        api = self._api_for(request)
+        if api.preflight is not None and request.method == "OPTIONS":
+            request.respond(api.preflight)
             return
-        if self._proxies.networks:
-            scope = self._proxies.as_sent(scope)
+        self._unwrap(request)
         try:
             has_login = api.has_login and self.mode != "open"
-            token_hashes = await api.token_hashes_of(Request(scope, receive)) if has_login else []
-            principal = self._principal_of(scope, token_hashes)
-        except ClientGone:
-            return
+            token_hashes = await api.token_hashes_of(request) if has_login else ()
+            principal = self._principal_of(request, api, token_hashes)
         except WaypostError as error:
             if self.mode != "open":
-                scope["client_info"].note_refusal(error)
-            await api.error_response(error)(scope, receive, send)
+                request.client.info.note_refusal(error)
+            request.respond(api.error_response(error))
             return
-        task = asyncio.current_task()
-        assert task is not None
-        self._requests[task] = principal, None if principal is None else principal.identity.grants
-        # Set the principal even if it is None. The task inherits the context of the previous
-        # request on this connection, and would otherwise run with that request's principal.
+        if principal is None and self.mode == "enforced":
+            request.respond(self._health_response(request.path))
+            return
+        self._requests[request] = (
+            principal,
+            None if principal is None else principal.identity.grants,
+        )
         PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         try:
-            if principal is not None:
-                await self._handle_as_principal(principal, scope, receive, send)
-            elif self.mode == "enforced":
-                await self._health_response(scope["path"])(scope, receive, send)
+            response = await self._filtered_for(principal, api).respond(request)
+            if response.status_code == 403 and principal is not None:
+                request.client.info.note("denied", f"{request.method} {request.path}")
+            if isinstance(response, BufferedResponse):
+                request.respond(response)
             else:
-                await api(scope, receive, send)
+                await response.send(request)
         finally:
-            del self._requests[task]
+            del self._requests[request]
 
-    def _principal_of(self, scope: Scope, token_hashes: Sequence[bytes] = ()) -> Principal | None:
+    def _unwrap(self, request: Request) -> None:
+        if self._proxies.networks and not request.client.is_forwarded:
+            self._proxies.unwrap(request)
+
+    def _principal_of(
+        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
+    ) -> Principal | None:
         """Authenticate a request and return its principal.
 
+        A connection keeps its principal while it sends the same token and no identity changes.
         Raise an error if the credentials or the Host header are rejected.
         """
-        principal: Principal | None = scope.get("operator")
-        if principal is None and self.mode != "open" and scope["path"] not in _HEALTH_PATHS:
-            headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
-            client_info: ClientInfo = scope["client_info"]
-            client_info.address, client_info.is_exposed = scope["client"][0], scope["is_exposed"]
-            client_info.is_relayed = bool(scope.get("agent")) or not sender_of(
-                client_info.address, headers
-            )
-            principal = client_info.identify(self._token_of(scope, headers), token_hashes)
+        client, headers = request.client, request.headers
+        principal, info = client.operator, client.info
+        if principal is None and self.mode != "open" and request.path not in _HEALTH_PATHS:
+            credentials = None
+            if not (token_hashes or client.is_forwarded or query_token(request.query_string)):
+                sent = headers.get("authorization"), headers.get("x-consul-token")
+                credentials = self._access_version, sent
+                if credentials == client.credentials:
+                    return info.principal
+            client.credentials = None
+            info.address, info.is_exposed = client.address, client.is_exposed
+            info.is_relayed = client.agent is not None or not sender_of(client.address, headers)
+            principal = info.identify(self._token_of(request, api), token_hashes)
+            # An operator's token depends on the cluster secret, and not on an identity.
+            if type(principal) is Principal and principal.has_token and not info.insecure_reason:
+                client.credentials = credentials
         # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
         # token, because an attacker's web page cannot obtain a token.
         if principal is None or not principal.has_token:
-            self._hosts.check(scope)
+            self._hosts.check(headers)
         return principal
 
-    def _token_of(self, scope: Scope, headers: Mapping[str, str]) -> str:
-        if not scope["query_string"] or self._api_for(scope).name != "consul":
-            return sent_token(headers)
+    def _token_of(self, request: Request, api: AnyApi) -> str:
+        if api.name != "consul":
+            return sent_token(request.headers)
         return consul_token(
-            scope,
-            headers,
-            allows_query=self._allow_query_token,
-            is_enforced=self.mode == "enforced",
+            request, allows_query=self._allow_query_token, is_enforced=self.mode == "enforced"
         )
 
-    async def _handle_as_principal(
-        self, principal: Principal, scope: Scope, receive: Receive, send: Send
-    ) -> None:
-        """Handle a request, and record it in the access log if the response is 403."""
-
-        async def send_noted(message: Message) -> None:
-            if message.get("status") == 403:
-                scope["client_info"].note("denied", f"{scope['method']} {scope['path']}")
-            await send(message)
-
-        await self._filtered_for(principal, self._api_for(scope))(scope, receive, send_noted)
-
-    def _health_response(self, path: str) -> PlainTextResponse:
+    def _health_response(self, path: str) -> BufferedResponse:
         """Return a one-word response for a liveness or readiness probe.
 
         These endpoints require no token, because Kubernetes probes don't send one. The response
         must therefore not reveal any details.
         """
         if path == "/healthz":
-            return PlainTextResponse("alive\n")
+            return BufferedResponse.of(b"alive\n", 200, TEXT)
         is_ready, _ = self._registry.is_ready()
-        return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
+        return BufferedResponse.of(
+            b"ready\n" if is_ready else b"busy\n", 200 if is_ready else 503, TEXT
+        )
 
     def _filtered_for(self, principal: Principal | None, api: AnyApi) -> AnyApi:
         """Return a copy of the API filtered by the principal's grants, cached per identity."""
@@ -191,16 +185,17 @@ class ApiDispatcher:
         Cancel any request in progress whose principal's permissions have changed.
         """
         self.mode = mode
+        self._access_version += 1
         self._filtered.clear()
-        for task, (principal, grants) in self._requests.items():
+        for request, (principal, grants) in self._requests.items():
             try:
                 if principal is not None:
                     principal.refresh()
             except Unauthenticated:
-                task.cancel()
+                request.cancel()
             is_changed = principal is not None and principal.identity.grants != grants
             if is_changed or (principal is None and mode == "enforced"):
-                task.cancel()
+                request.cancel()
 
     def close(self) -> None:
         """Complete the long-polling requests and close the event streams of every API."""
@@ -209,9 +204,8 @@ class ApiDispatcher:
 
     def abandon(self) -> None:
         """Cancel all requests in progress."""
-        for task in self._requests:
-            task.cancel()
+        for request in self._requests:
+            request.cancel()
 
-    def _api_for(self, scope: Scope) -> AnyApi:
-        path: str = scope["path"]
-        return self._mounted.get(path.lstrip("/").partition("/")[0], self._main)
+    def _api_for(self, request: Request) -> AnyApi:
+        return self._mounted.get(request.path.lstrip("/").partition("/")[0], self._main)

@@ -8,8 +8,12 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from starlette.responses import Response
-
+from waypost._server.api.http_server.responses import (
+    TEXT,
+    BufferedResponse,
+    Headers,
+    encode_headers,
+)
 from waypost.errors import (
     Denied,
     Invalid,
@@ -128,7 +132,7 @@ def status_of(error: WaypostError) -> int:
     return next(STATUSES[kind] for kind in type(error).__mro__ if kind in STATUSES)
 
 
-def headers_of(error: Exception) -> dict[str, str]:
+def headers_of(error: Exception) -> Headers:
     """Return the response headers that an error requires, such as Allow or Retry-After."""
     headers: dict[str, str] = {}
     if isinstance(error, WrongMethod):
@@ -141,11 +145,13 @@ def headers_of(error: Exception) -> dict[str, str]:
     if isinstance(error, BodyTooSlow | BodyTooLarge):
         # Close the connection, because the rest of the request body will not be read.
         headers["connection"] = "close"
-    return headers
+    return encode_headers(headers)
 
 
-def error_response(error: Exception) -> Response:
+def error_response(error: Exception) -> BufferedResponse:
     """Return a plain-text error response, hiding the details of unexpected exceptions."""
     if not isinstance(error, WaypostError):
-        return Response(_INTERNAL + "\n", 500, media_type="text/plain")
-    return Response(error.message + "\n", status_of(error), headers_of(error), "text/plain")
+        return BufferedResponse.of(f"{_INTERNAL}\n".encode(), 500, TEXT)
+    return BufferedResponse.of(
+        f"{error.message}\n".encode(), status_of(error), TEXT, headers_of(error)
+    )

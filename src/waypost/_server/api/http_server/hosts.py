@@ -12,12 +12,10 @@ import functools
 import logging
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
-
-from starlette.types import Scope
 
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.http_server.errors import UnknownHost
@@ -52,24 +50,25 @@ class Hosts:
         """Allow exactly the given ``names``, and every subdomain of ``domains``."""
         self._names = frozenset(map(_bare, names))
         self._ends = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
-        self._refused: set[bytes] = set()
+        self._refused: set[str] = set()
         self._is_known = functools.lru_cache(_CACHE_MAX)(self._is_allowed)
 
-    def check(self, scope: Scope) -> None:
+    def check(self, headers: Mapping[str, str]) -> None:
         """Raise ``UnknownHost`` if the request's Host header is not allowed.
 
         Requests without a Host header (HTTP/1.0) are allowed, because browsers always send one.
         """
-        for name, value in scope["headers"]:
-            if name == b"host" and not self._is_known(value):
-                raise self._refusal(value)
+        if not self._is_known(host := headers.get("host", "")):
+            raise self._refusal(host)
 
-    def _is_allowed(self, host: bytes) -> bool:
-        name = _bare(host.decode("latin-1"))
-        return name in self._names or name.endswith(self._ends) or not _is_public(name)
+    def _is_allowed(self, hosts: str) -> bool:
+        return all(
+            name in self._names or name.endswith(self._ends) or not _is_public(name)
+            for name in map(_bare, hosts.split(","))
+        )
 
-    def _refusal(self, host: bytes) -> UnknownHost:
-        name = _bare(host.decode("latin-1"))[:253]
+    def _refusal(self, host: str) -> UnknownHost:
+        name = _bare(host)[:253]
         if host not in self._refused and len(self._refused) < _LOGGED_MAX:
             self._refused.add(host)
             log.warning(

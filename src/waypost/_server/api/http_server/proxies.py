@@ -4,11 +4,12 @@ from collections.abc import Collection
 from ipaddress import ip_network
 from typing import Final
 
-from starlette.types import Scope
+from msgspec.structs import replace
 
 from waypost._protocol.ip import read_address
+from waypost._server.api.http_server.request import Request
 
-_PROXY_HEADERS: Final = (b"forwarded", b"x-forwarded-for", b"via")
+_PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "via")
 
 
 class Proxies:
@@ -17,38 +18,32 @@ class Proxies:
     def __init__(self, networks: Collection[str] = ()) -> None:
         self.networks = [ip_network(each, strict=False) for each in networks]
 
-    def as_sent(self, scope: Scope) -> Scope:
-        """Return the ASGI scope with the original client's address and scheme.
-
-        The scope is returned unchanged unless the request came from a trusted proxy.
-        """
-        if not self._is_trusted(scope["client"][0]):
-            return scope
-        is_tls = _values(scope, b"x-forwarded-proto")[-1:] == ["https"]
+    def unwrap(self, request: Request) -> None:
+        """Give a request from a trusted proxy the address and scheme of the original client."""
+        if not self._is_trusted(request.client.address):
+            return
+        is_tls = _values(request, "x-forwarded-proto")[-1:] == ["https"]
+        client = request.client = replace(request.client, is_forwarded=True)
         if is_tls:
-            scope = {**scope, "scheme": "https"}
-        hops = _values(scope, b"x-forwarded-for")
+            client.scheme = "https"
+        hops = _values(request, "x-forwarded-for")
         # Each proxy appends one address. Use the last address that is not a trusted proxy, because
         # the client may have forged the earlier entries.
         while len(hops) > 1 and self._is_trusted(hops[-1]):
             hops.pop()
-        client = read_address(hops[-1]) if hops else None
+        address = read_address(hops[-1]) if hops else None
         # Ignore a forwarded loopback address. Such an address refers to the proxy's machine, so the
         # client must not be treated as local to this node.
-        if client is None or client.is_loopback:
-            return scope
-        return {
-            **scope,
-            "client": (str(client), 0),
-            "headers": [each for each in scope["headers"] if each[0] not in _PROXY_HEADERS],
-            "is_exposed": not is_tls,
-        }
+        if address is not None and not address.is_loopback:
+            client.address, client.is_exposed = str(address), not is_tls
+            headers = request.headers.items()
+            request.headers = {name: value for name, value in headers if name not in _PROXY_HEADERS}
 
     def _is_trusted(self, host: str) -> bool:
         address = read_address(host)
         return address is not None and any(address in network for network in self.networks)
 
 
-def _values(scope: Scope, header: bytes) -> list[str]:
-    texts = [value.decode("latin-1") for name, value in scope["headers"] if name == header]
-    return [item.strip() for text in texts for item in text.split(",")]
+def _values(request: Request, header: str) -> list[str]:
+    text = request.headers.get(header)
+    return [] if text is None else [item.strip() for item in text.split(",")]

@@ -8,16 +8,11 @@ field and the limit. A client that sends its body slowly holds a task for at mos
 import asyncio
 import re
 from collections.abc import Collection, Mapping
-from itertools import chain
 from typing import Final, TypeVar, cast
 from urllib.parse import parse_qsl
 
-from starlette.requests import Request
-from starlette.types import Scope
-
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.health_checks import PROBE_HEADER
-from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.errors import (
     BodyTooLarge,
     BodyTooSlow,
@@ -25,6 +20,7 @@ from waypost._server.api.http_server.errors import (
     HeadTooLarge,
     UrlTooLong,
 )
+from waypost._server.api.http_server.request import Request, RequestHead
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
@@ -35,51 +31,51 @@ The timeout prevents a slow client from occupying a task indefinitely. A body of
 still arrives in time at 1 Mbit/s.
 """
 
-_RELAYED: Final = ("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER)
+_RELAYED: Final = frozenset(("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER))
 """Headers that show that a request came from a proxy, a browser or a health check probe."""
-_BROWSER_HEADERS: Final = frozenset((b"origin", b"sec-fetch-site"))
+_PERCENT: Final = ord("%")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _TYPE = TypeVar("_TYPE")
 
 
-def check_head(scope: Scope) -> None:
+def check_head(head: RequestHead) -> None:
     """Reject a request whose URL or headers are malformed or too large."""
-    path: bytes = scope["raw_path"]
-    query: bytes = scope["query_string"]
+    path, query = head.raw_path, head.query_string
     if len(path) + len(query) > URL_BYTES_MAX:
         raise UrlTooLong(
             f"The URL has {len(path) + len(query)} bytes, but the limit is {URL_BYTES_MAX}.",
             field="url",
         )
-    if _BROKEN_ESCAPE.search(path) or (query and _BROKEN_ESCAPE.search(query)):
+    if (_PERCENT in path and _BROKEN_ESCAPE.search(path)) or (
+        query and _BROKEN_ESCAPE.search(query)
+    ):
         raise Invalid(
             "The URL contains a '%' that is not followed by two hexadecimal digits. Encode a "
             "literal '%' as %25.",
             field="url",
         )
-    if "\ufffd" in scope["path"]:
+    if "\ufffd" in head.path:
         raise Invalid("The URL path is not valid UTF-8 after percent-decoding.", field="url")
-    if len(scope["headers"]) > HEADER_FIELDS_MAX:
+    if head.header_count > HEADER_FIELDS_MAX:
         raise HeadTooLarge(
-            f"The request has {len(scope['headers'])} headers, but the limit is "
-            f"{HEADER_FIELDS_MAX}.",
+            f"The request has {head.header_count} headers, but the limit is {HEADER_FIELDS_MAX}.",
             field="headers",
         )
-    size = sum(map(len, chain.from_iterable(scope["headers"])))
-    if size > HEAD_BYTES_MAX:
+    if head.header_bytes > HEAD_BYTES_MAX:
         raise HeadTooLarge(
-            f"The request headers have {size} bytes, but the limit is {HEAD_BYTES_MAX}.",
+            f"The request headers have {head.header_bytes} bytes, but the limit is "
+            f"{HEAD_BYTES_MAX}.",
             field="headers",
         )
 
 
 def sender_of(client: str, headers: Mapping[str, str]) -> str:
     """Return the ``client`` address, or "" if the headers show that the request was relayed."""
-    return "" if any(name in headers for name in _RELAYED) else client
+    return client if _RELAYED.isdisjoint(headers) else ""
 
 
-def check_origin(request: Request) -> None:
+def check_origin(headers: Mapping[str, str]) -> None:
     """Reject a write request that a browser sent on behalf of a page from another origin.
 
     A registry on a loopback address requires no token, and browsers send simple POST requests
@@ -89,9 +85,6 @@ def check_origin(request: Request) -> None:
     proxy that rewrites the host. Otherwise, it uses ``Origin`` (Fetch standard, section 3.1; W3C
     Fetch Metadata, section 2.4).
     """
-    if _BROWSER_HEADERS.isdisjoint(dict(request.scope["headers"])):
-        return
-    headers = request.headers
     origin = headers.get("origin")
     site = headers.get("sec-fetch-site")
     if site is not None:
@@ -109,9 +102,8 @@ def check_origin(request: Request) -> None:
 
 async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
     """Read the whole request body. Raise ``ClientGone`` if the client disconnects first."""
-    whole: bytes | None = request.scope.get("body")
-    if whole is not None:
-        return whole
+    if request.body is not None:
+        return request.body
     length = request.headers.get("content-length", "0")
     if _NUMBER.fullmatch(length) and int(length) > limit:
         raise _too_large(int(length), limit)
@@ -119,23 +111,19 @@ async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
     size = 0
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            while True:
-                message = await request.receive()
-                if message["type"] == "http.disconnect":
-                    raise ClientGone
-                part: bytes = message.get("body", b"")
+            while part := await request.read_chunk():
                 size += len(part)
                 if size > limit:
                     raise _too_large(size, limit)
                 parts.append(part)
-                if not message.get("more_body", False):
-                    return b"".join(parts)
     except TimeoutError:
         raise BodyTooSlow(
             f"The request body was incomplete after {BODY_TIMEOUT_S:g} s. Only {size} bytes were "
             "received.",
             field="body",
         ) from None
+    request.body = b"".join(parts)
+    return request.body
 
 
 def query_pairs(query: bytes) -> list[tuple[str, str]]:
@@ -155,7 +143,7 @@ class Parameters:
 
     def __init__(self, query: bytes, known: Collection[str]) -> None:
         self._values: dict[str, list[str]] = {}
-        for name, value in query_pairs(query):
+        for name, value in query_pairs(query) if query else ():
             if name not in known and not (name.startswith("meta.") and "meta.*" in known):
                 raise Invalid(
                     f"Unknown parameter {name[:80]!r}. The valid parameters are: {listed(known)}."
@@ -192,7 +180,7 @@ class Parameters:
 
     def number(self, name: str, default: int = 0) -> int:
         """Return the value of a parameter as a non-negative integer."""
-        return read_number(name, self.one(name, str(default)))
+        return read_number(name, self.one(name)) if name in self._values else default
 
     def duration_ms(self, name: str, default: int) -> int:
         """Return the value of a duration parameter in milliseconds."""

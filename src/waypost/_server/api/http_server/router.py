@@ -32,17 +32,18 @@ _Route = TypeVar("_Route", bound=AnyRoute)
 class PathRoutes(Generic[_Route]):
     """The routes that share one path, keyed by method."""
 
-    __slots__ = ("methods", "path", "pattern")
+    __slots__ = ("methods", "names", "path", "pattern")
 
     def __init__(self, path: str, patterns: Mapping[str, str]) -> None:
         self.path = path
         self.methods: dict[str, _Route] = {}
-        pattern = ""
         # The items at odd positions are parameter names, and the others are literal text.
-        for position, part in enumerate(_PARAMETER.split(path)):
-            is_name = position % 2
-            pattern += f"(?P<{part}>{patterns.get(part, _SEGMENT)})" if is_name else re.escape(part)
-        self.pattern = re.compile(pattern, re.DOTALL)
+        parts = _PARAMETER.split(path)
+        self.names = parts[1::2]
+        self.pattern = "".join(
+            f"({patterns.get(part, _SEGMENT)})" if position % 2 else re.escape(part)
+            for position, part in enumerate(parts)
+        )
 
 
 class Router(Generic[_Route]):
@@ -55,36 +56,36 @@ class Router(Generic[_Route]):
     def __init__(
         self, routes: Iterable[_Route], patterns: Mapping[str, str] = _NO_PATTERNS
     ) -> None:
-        """Create a router. ``patterns`` maps parameter names to custom regular expressions."""
+        """Create a router. ``patterns`` maps parameter names to expressions without groups."""
         self.resources: dict[str, PathRoutes[_Route]] = {}
-        self._plain: dict[str, PathRoutes[_Route]] = {}
-        self._by_start: dict[str, list[PathRoutes[_Route]]] = {}
         for route in routes:
-            path = route.path
-            resource = self.resources.get(path)
+            resource = self.resources.get(route.path)
             if resource is None:
-                resource = self.resources[path] = PathRoutes(path, patterns)
-                start, has_parameters, _ = path.partition("{")
-                if has_parameters:
-                    self._by_start.setdefault(start, []).append(resource)
-                else:
-                    self._plain[path] = resource
+                resource = self.resources[route.path] = PathRoutes(route.path, patterns)
             assert route.method not in resource.methods, route
             resource.methods[route.method] = route
-        self._start_chars_max = max(map(len, self._by_start), default=0)
+        self._plain = {path: each for path, each in self.resources.items() if not each.names}
+        others = [each for each in self.resources.values() if each.names]
+        others.sort(key=lambda each: -each.path.index("{"))
+        # One expression tries all paths. The last group that matched identifies the path.
+        self._match = re.compile("|".join(each.pattern for each in others), re.DOTALL).fullmatch
+        self._by_last_group: dict[int | None, tuple[PathRoutes[_Route], int]] = {}
+        """The routes of each path with parameters, and the number of groups before its own."""
+        before = 0
+        for each in others:
+            self._by_last_group[before + len(each.names)] = each, before
+            before += len(each.names)
 
     def find(self, path: str) -> tuple[PathRoutes[_Route], dict[str, str]] | None:
         """Return the routes that match a path and the path parameters, or None if none match."""
         resource = self._plain.get(path)
         if resource is not None:
             return resource, {}
-        end = self._start_chars_max
-        while (end := path.rfind("/", 0, end)) >= 0:
-            for resource in self._by_start.get(path[: end + 1], ()):
-                found = resource.pattern.fullmatch(path)
-                if found is not None:
-                    return resource, found.groupdict()
-        return None
+        found = self._match(path)
+        if found is None or found.lastindex is None:
+            return None
+        resource, before = self._by_last_group[found.lastindex]
+        return resource, dict(zip(resource.names, found.groups()[before:]))  # noqa: B905
 
 
 def with_heads(routes: Iterable[_Route]) -> list[_Route]:

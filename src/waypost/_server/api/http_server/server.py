@@ -7,12 +7,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from starlette.types import Receive, Scope, Send
-
-from waypost._protocol.identities import AuthMode
 from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.repeated import RepeatedRequests
+from waypost._server.api.http_server.request import Request
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.operations.agents import ForwardingAgent
@@ -72,14 +70,13 @@ A short interval avoids delaying the shutdown.
 
 
 class Dispatcher(Protocol):
-    """The ASGI application behind an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
+    """The handler of the requests to an ``HttpServer``. See ``ApiDispatcher`` for the methods."""
 
     connection_tracker: ConnectionTracker
-    mode: AuthMode
 
-    def at_once(self, scope: Scope) -> AtOnce: ...
+    def at_once(self, request: Request) -> AtOnce: ...
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None: ...
+    async def serve(self, request: Request) -> None: ...
 
     def close(self) -> None: ...
 

@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl
 
-from starlette.types import Scope
-
+from waypost._server.api.http_server.request import Request
 from waypost.errors import Unauthenticated
 
 _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
@@ -21,21 +20,21 @@ its documentation lists "Bearer" as the default.
 
 def query_token(query: bytes) -> str:
     """Return the value of the ``token`` parameter in a query string, or "" if there is none."""
+    if b"token" not in query and b"%" not in query:
+        return ""
     return next(
         (value for name, value in parse_qsl(query.decode("latin-1")) if name == "token"), ""
     )
 
 
-def consul_token(
-    scope: Scope, headers: Mapping[str, str], *, allows_query: bool, is_enforced: bool
-) -> str:
+def consul_token(request: Request, *, allows_query: bool, is_enforced: bool) -> str:
     """Return the token of a Consul API request, or "" if the request has no token.
 
     Proxies and logs record URLs, so a token in the URL counts only with ``allows_query`` and TLS.
     Otherwise it raises ``Unauthenticated``, or is ignored until authentication is enforced.
     """
-    token = query_token(scope["query_string"])
-    if token and allows_query and scope["scheme"] == "https":
+    token = query_token(request.query_string)
+    if token and allows_query and request.client.scheme == "https":
         return token
     if token and is_enforced:
         raise Unauthenticated(
@@ -43,7 +42,7 @@ def consul_token(
             "token with 'waypost rotate', and send the new one in the 'X-Consul-Token' header. "
             "If the client cannot do that, use HTTPS and start the nodes with --allow-query-token."
         )
-    return sent_token(headers)
+    return sent_token(request.headers)
 
 
 def sent_token(headers: Mapping[str, str]) -> str:

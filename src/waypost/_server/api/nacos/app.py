@@ -10,20 +10,14 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Self
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.types import Scope
 
 from waypost._protocol.commands import OperatorValues, OverrideField
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
-from waypost._server.api.http_server.app import (
-    AsgiResponse,
-    BufferedResponse,
-    ChunkedResponse,
-    HttpApi,
-)
+from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response
 from waypost._server.api.http_server.errors import WrongMethod, headers_of, status_of
+from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.nacos.admin_routes import AdminRoutes
@@ -176,12 +170,12 @@ class NacosApi(HttpApi[_Route]):
     def close(self) -> None:
         self._configs.close()
 
-    def path_of(self, scope: Scope) -> str:
-        return super().path_of(scope).lstrip("/").removeprefix("nacos").rstrip("/")
+    def path_of(self, request: Request) -> str:
+        return request.path.lstrip("/").removeprefix("nacos").rstrip("/")
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:
         given = await read_parameters(request, is_authenticated=False)
-        if self.path_of(request.scope) in _LOGINS:
+        if self.path_of(request) in _LOGINS:
             token_hash = sha256_of(given.password)
             is_right = self._node.catalog.identities.by_token_hash.get(token_hash) == given.username
             return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
@@ -190,8 +184,7 @@ class NacosApi(HttpApi[_Route]):
             token = bearer
             # Remove the Authorization header. Otherwise, the common authentication code would treat
             # the login token as an access token and reject it.
-            others = [each for each in request.headers.raw if each[0] != b"authorization"]
-            request.scope["headers"] = others
+            request.headers = request.headers | {"authorization": ""}
         return [token_hash_of(self._node, token)[0]] if token else []
 
     async def call(
@@ -199,7 +192,7 @@ class NacosApi(HttpApi[_Route]):
         route: _Route,
         request: Request,
         parameters: dict[str, str],  # noqa: ARG002
-    ) -> AsgiResponse:
+    ) -> Response:
         result = await route.handler(await read_parameters(request))
         if isinstance(result, BufferedResponse | ChunkedResponse):
             return result
@@ -212,7 +205,7 @@ class NacosApi(HttpApi[_Route]):
             return BufferedResponse.of(result.encode(), content_type=b"text/plain;charset=UTF-8")
         return BufferedResponse.of(msgspec.json.encode(result), content_type=b"application/json")
 
-    def error_response(self, error: Exception) -> AsgiResponse:
+    def error_response(self, error: Exception) -> BufferedResponse:
         """Return an error response in the JSON envelope format of Nacos API version 3.
 
         The same format is used for version 1 clients, which display the body without parsing it.
@@ -222,7 +215,7 @@ class NacosApi(HttpApi[_Route]):
         status = next((code for kind, code in _STATUSES.items() if isinstance(error, kind)), 0)
         status = status or status_of(error)
         body = msgspec.json.encode(Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
-        return Response(body, status, headers_of(error), "application/json")
+        return BufferedResponse.of(body, status, b"application/json", headers_of(error))
 
     def unknown_route(self, path: str) -> NotServed:
         return NotServed(
@@ -285,7 +278,7 @@ class NacosApi(HttpApi[_Route]):
         return {"status": "UP"}
 
     async def _liveness(self, given: NacosParameters) -> object:
-        return "OK" if "/v1/" in given.request.scope["path"] else "ok"
+        return "OK" if "/v1/" in given.request.path else "ok"
 
     async def _readiness(self, given: NacosParameters) -> object:
         if self._node.unready_reason:

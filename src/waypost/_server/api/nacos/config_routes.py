@@ -12,8 +12,9 @@ from urllib.parse import quote
 import msgspec
 
 from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
-from waypost._server.api.http_server.app import BufferedResponse, compacted, response_of
+from waypost._server.api.http_server.app import compacted, response_of
 from waypost._server.api.http_server.disconnects import run_until_disconnect
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.nacos import configs
 from waypost._server.api.nacos.catalog_view import page_fields, page_of
 from waypost._server.api.nacos.parameters import NacosParameters
@@ -142,15 +143,15 @@ class ConfigRoutes:
         usage = None if principal is None else principal.usage
         size = 3 * len(given.listening_configs)
         with contextlib.ExitStack() as stack:
-            request.scope["client_info"].hold_watch(usage, size)
-            stack.callback(request.scope["client_info"].release_watch, usage, size)
+            request.client.info.hold_watch(usage, size)
+            stack.callback(request.client.info.release_watch, usage, size)
             self._listeners.add(woken)
             stack.callback(self._listeners.discard, woken)
             async for key in cooperatively(known):
                 stack.callback(reads.key_waits.on_key(key, woken.set))
             await compare()
             if not changed and (wait_s := _wait_s(given)):
-                await run_until_disconnect(wait(), request.receive, asyncio.sleep(wait_s))
+                await run_until_disconnect(wait(), request, asyncio.sleep(wait_s))
         return "".join([_line_of(config) async for config in cooperatively(changed)])
 
     async def stored(self) -> list[tuple[ConfigId, Pair]]:

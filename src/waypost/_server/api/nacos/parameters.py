@@ -5,8 +5,8 @@ from typing import Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
-from starlette.requests import Request
 
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
 from waypost._server.interop.nacos.instances import Host
 from waypost._server.interop.nacos.names import NacosName, read_name
@@ -139,17 +139,17 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
 async def read_parameters(request: Request, *, is_authenticated: bool = True) -> NacosParameters:
     """Parse a request's parameters. Before authentication, a large form is left unread."""
-    pairs = query_pairs(request.scope["query_string"])
-    may_be_large = "/cs/" in request.scope["path"]
+    pairs = query_pairs(request.query_string)
+    may_be_large = "/cs/" in request.path
     length = request.headers.get("content-length", "")[:12]
     is_small = length.isdecimal() and int(length) <= FORM_BYTES_MAX
     if is_authenticated or is_small or not may_be_large:
         limit = BODY_BYTES_MAX if may_be_large else FORM_BYTES_MAX
-        request.scope["body"] = form = await read_body(request, limit)
+        form = await read_body(request, limit)
         pairs += await _form_pairs(form)
     given: dict[str, object] = {name: value for name, value in pairs if value}
     given["request"] = request
-    given["sender"] = sender_of(request.scope["client"][0], request.headers)
+    given["sender"] = sender_of(request.client.address, request.headers)
     try:
         return msgspec.convert(given, NacosParameters, strict=False)
     except msgspec.ValidationError as error:

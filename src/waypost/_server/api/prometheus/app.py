@@ -9,11 +9,11 @@ narrows the list.
 from typing import Final
 
 import msgspec
-from starlette.requests import Request
 
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
@@ -46,7 +46,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         )
 
     async def _list(self, request: Request) -> ChunkedResponse:
-        params = Parameters(request.scope["query_string"], PARAMETERS)
+        params = Parameters(request.query_string, PARAMETERS)
         query = Query(
             health=params.choice("health", HEALTH_FILTERS, "any"),
             tags=tuple(params.all("tag")),

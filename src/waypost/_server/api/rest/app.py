@@ -1,4 +1,4 @@
-"""The ASGI application that serves the REST API.
+"""The REST API.
 
 The most common request, resolving a service without filters, is served without creating a task. Its
 response is built from encoded bytes that are cached until the service changes. All errors are
@@ -10,21 +10,15 @@ import time
 from typing import Final
 
 import msgspec
-from starlette.requests import Request
-from starlette.types import Scope
 
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.queries import select
-from waypost._server.api.http_server.app import (
-    AsgiResponse,
-    AtOnce,
-    BufferedResponse,
-    Headers,
-    HttpApi,
-)
+from waypost._server.api.http_server.app import AtOnce, HttpApi, Response
 from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, read_body
-from waypost._server.api.http_server.router import Router, with_heads
+from waypost._server.api.http_server.responses import BufferedResponse, Headers
+from waypost._server.api.http_server.router import PathRoutes, Router, with_heads
 from waypost._server.api.rest.bodies import decode
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import error_response
@@ -51,6 +45,7 @@ _SPARE: Final = 64
 The cache is cleared when it is full. Without extra entries, removing a few services would clear the
 whole cache.
 """
+_NO_QUERY: Final = Parameters(b"", ())
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
 
@@ -97,7 +92,7 @@ class RestApi(HttpApi[Operation]):
         seen.reads = reads
         return seen
 
-    def at_once(self, scope: Scope) -> AtOnce:
+    def at_once(self, request: Request) -> AtOnce:
         """Handle an unfiltered service lookup without creating a task.
 
         Return None for any other request.
@@ -105,8 +100,8 @@ class RestApi(HttpApi[Operation]):
         For a linearizable read, the first call returns a future that completes when this node is up
         to date.
         """
-        path, query = scope["path"], scope["query_string"]
-        is_plain = scope["method"] == "GET" and query in (b"", _LINEARIZABLE)
+        path, query = request.path, request.query_string
+        is_plain = request.method == "GET" and query in (b"", _LINEARIZABLE)
         if not is_plain or not path.startswith(_SERVICES_PREFIX):
             return None
         started = time.perf_counter()
@@ -117,33 +112,25 @@ class RestApi(HttpApi[Operation]):
         if service is None:
             return None
         if query:
-            if "awaited" not in scope:
+            if request.awaited is None:
                 return self.reads.barrier()
-            if scope["awaited"].exception() is not None:
+            if request.awaited.exception() is not None:
                 return None
-            started = scope["awaited_since"]
-        response = self._resolve_response(service, scope)
-        self._observe(_RESOLVE, "GET", response, started)
+            started = request.awaited_since
+        response = self._resolve_response(service, request)
+        self.metrics.observe(_RESOLVE, "GET", response.status_code, time.perf_counter() - started)
         return response
 
-    async def respond(self, request: Request) -> AsgiResponse:
-        """Handle a request and record its metrics."""
-        started = request.scope.get("awaited_since") or time.perf_counter()
-        response = await super().respond(request)
-        route, method = "(unknown)", "(other)"
-        found = self.router.find(request.scope["path"])
-        if found is not None:
-            route = found[0].path
-            method = request.method if request.method in found[0].methods else method
-        self._observe(route, method, response, started)
-        return response
+    def observe(
+        self, resource: PathRoutes[Operation] | None, method: str, status: int, started_s: float
+    ) -> None:
+        """Record the metrics of a request."""
+        route = "(unknown)" if resource is None else resource.path
+        method = method if resource is not None and method in resource.methods else "(other)"
+        self.metrics.observe(route, method, status, time.perf_counter() - started_s)
 
-    def _observe(self, route: str, method: str, response: AsgiResponse, started: float) -> None:
-        seconds = time.perf_counter() - started
-        self.metrics.observe(route, method, response.status_code, seconds)
-
-    def _resolve_response(self, service: _EncodedService, scope: Scope) -> BufferedResponse:
-        if has_current(scope["headers"], service.tag):
+    def _resolve_response(self, service: _EncodedService, request: Request) -> BufferedResponse:
+        if has_current(request.headers, service.tag):
             return BufferedResponse(304, service.headers, b"")
         reads = self.reads
         body = service_response(
@@ -174,14 +161,14 @@ class RestApi(HttpApi[Operation]):
 
     async def call(
         self, route: Operation, request: Request, parameters: dict[str, str]
-    ) -> AsgiResponse:
+    ) -> Response:
         """Validate the request's parameters and body, then call the operation's handler."""
-        known = [parameter.name for parameter in route.parameters]
-        query = Parameters(request.scope["query_string"], known)
+        text = request.query_string
+        query = Parameters(text, [each.name for each in route.parameters]) if text else _NO_QUERY
         call = Call(self, request, parameters, query)
         body = None
         if route.body is not None:
-            content = await read_body(request)
+            content = request.body or await read_body(request)
             if content:
                 body = decode(content, route.body)
             elif route.is_body_optional:
@@ -196,7 +183,7 @@ class RestApi(HttpApi[Operation]):
             f"The path {path[:200]!r} does not exist. See /openapi.json for the available paths."
         )
 
-    def error_response(self, error: Exception) -> AsgiResponse:
+    def error_response(self, error: Exception) -> BufferedResponse:
         """Return the error as a problem document."""
         return error_response(error)
 

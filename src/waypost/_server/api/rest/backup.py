@@ -8,16 +8,15 @@ import asyncio
 from collections.abc import Iterator
 from typing import Final
 
-from starlette.types import Receive, Scope, Send
-
 from waypost._server.api.http_server.disconnects import run_until_disconnect
+from waypost._server.api.http_server.request import Request
 from waypost._server.registry.writes.admission import Backups
 
 CONTENT_TYPE: Final = "application/vnd.waypost.snapshot"
 
 
 class BackupStream:
-    """An ASGI response that streams one snapshot."""
+    """A response that streams one snapshot."""
 
     status_code: int = 200
 
@@ -26,23 +25,23 @@ class BackupStream:
         self._revision = revision
         self._chunks = chunks
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+    async def send(self, request: Request) -> None:
         """Send the snapshot, stopping early if the client disconnects."""
         self._backups.open += 1
         try:
-            await run_until_disconnect(self._write(send), receive)
+            await run_until_disconnect(self._write(request), request)
         finally:
             self._backups.open -= 1
             self._chunks = iter(())  # Dropping the iterator releases the catalog snapshot.
 
-    async def _write(self, send: Send) -> None:
+    async def _write(self, request: Request) -> None:
         headers = [
             (b"content-type", CONTENT_TYPE.encode()),
             (b"cache-control", b"no-store"),
             (b"waypost-revision", str(self._revision).encode()),
         ]
-        await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
+        request.start_response(self.status_code, headers)
         for chunk in self._chunks:
-            await send({"type": "http.response.body", "body": chunk, "more_body": True})
+            await request.write(chunk)
             await asyncio.sleep(0)  # Yield to the event loop between chunks.
-        await send({"type": "http.response.body", "body": b"", "more_body": False})
+        request.end_response()

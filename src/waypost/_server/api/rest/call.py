@@ -3,11 +3,10 @@
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from starlette.requests import Request
-
 from waypost._protocol.agents.descriptions import with_protocol_checks
 from waypost._protocol.health_checks import Check
-from waypost._server.api.http_server.app import AsgiResponse
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import Parameters, sender_of
 from waypost._server.api.rest.bodies import Registration
 from waypost.model import Instance, validate_instance_id, validate_service
@@ -56,8 +55,7 @@ class Call:
     @property
     def sender(self) -> str:
         """The client's address, or "" if a proxy, a browser or a health probe sent the request."""
-        client = self.request.client
-        return "" if client is None else sender_of(client.host, self.request.headers)
+        return sender_of(self.request.client.address, self.request.headers)
 
     def checks_of(self, body: Registration, instance: Instance) -> tuple[Check, ...] | None:
         """Return the checks to store for a registration, or None to keep the existing checks."""
@@ -65,7 +63,7 @@ class Call:
         return None if checks is None else self.registry.checks_from(self.sender, checks)
 
 
-Handler = Callable[[Call, Any], Awaitable[AsgiResponse]]
+Handler = Callable[[Call, Any], Awaitable[Response]]
 """A REST request handler.
 
 Its arguments are the ``Call`` and the decoded body. The body is None for operations that take no

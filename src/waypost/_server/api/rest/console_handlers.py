@@ -9,15 +9,15 @@ from itertools import islice
 from typing import Annotated, Any, Final, get_args
 
 import msgspec
-from starlette.responses import Response
 
 from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
 from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
-from waypost._server.api.http_server.app import AsgiResponse, response_of
+from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
@@ -138,7 +138,8 @@ async def page(call: Call, body: None) -> Response:  # noqa: ARG001
     name = call.file or "index.html"
     if name not in _files():
         raise UnknownRoute(f"The console has no file named {name[:80]!r}. Reload the page.")
-    return Response(_files()[name], headers=_HEADERS, media_type=_TYPES[name.rpartition(".")[2]])
+    content_type = f"{_TYPES[name.rpartition('.')[2]]}; charset=utf-8".encode()
+    return BufferedResponse.of(_files()[name], 200, content_type, encode_headers(_HEADERS))
 
 
 async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -168,7 +169,7 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(await call.registry.diagnostics.history(request))
 
 
-async def service_at(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
+async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
     at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
     past = await call.registry.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query)
@@ -278,7 +279,7 @@ async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
     )
 
 
-async def audit(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
+async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
     require_request(AUDIT, "read the audit log")
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))

@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
-from starlette.responses import Response
 
 from waypost._server.api.http_server.errors import headers_of, status_of
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost.errors import Invalid, Overloaded, Unavailable, WaypostError
 
 PROBLEM_TYPE: Final = "application/problem+json"
@@ -55,10 +55,12 @@ def problem_of(error: Exception) -> Problem:
     )
 
 
-def error_response(error: Exception) -> Response:
+def error_response(error: Exception) -> BufferedResponse:
     """Return an HTTP response with the error as a problem document."""
     problem = problem_of(error)
-    return Response(_encode(problem), problem.status, headers_of(error), PROBLEM_TYPE)
+    return BufferedResponse.of(
+        _encode(problem), problem.status, PROBLEM_TYPE.encode(), headers_of(error)
+    )
 
 
 def _problem(

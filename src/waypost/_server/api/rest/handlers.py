@@ -5,21 +5,16 @@ the result. ``app`` converts the errors they raise to problem documents.
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
-from starlette.responses import Response
 
 from waypost._protocol.json_views import instance_view, status_json_view
 from waypost._protocol.wire import Consistency, Resolve
-from waypost._server.api.http_server.app import (
-    AsgiResponse,
-    BufferedResponse,
-    compacted,
-    response_of,
-)
+from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.requests import read_number
+from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.rest.backup import BackupStream
 from waypost._server.api.rest.bodies import (
     Alive,
@@ -69,6 +64,7 @@ from waypost.model import (
     validate_service,
 )
 
+_JSON: Final = [(b"content-type", b"application/json")]
 _encode = msgspec.json.Encoder().encode
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
@@ -216,7 +212,7 @@ async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
     return json_response(ServicesResponse(listed.revision, listed.age_ms, listed.source, views))
 
 
-async def resolve(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
+async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     """Return the instances of a service that match all filters in the query."""
     query = call.query
     conditions = conditions_of(call, "resolvable")
@@ -238,7 +234,7 @@ async def resolve(call: Call, body: None) -> AsgiResponse:  # noqa: ARG001
     shown = (await reads.summarize(call.service)).shown_service
     parts, tag = await _encoded_instances(call, resolved.rows)
     headers = [(b"etag", tag.encode())]
-    if has_current(call.request.headers.raw, tag):
+    if has_current(call.request.headers, tag):
         return BufferedResponse(304, headers, b"")
     head = service_response(shown, resolved.revision, resolved.age_ms, resolved.source, b"")[:-1]
     return response_of(compacted([head, *parts, b"}"]), b"application/json", headers)
@@ -280,17 +276,15 @@ def etag(instances: list[bytes]) -> str:
     return f'W/"{hash(tuple(instances)) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
 
 
-def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
+def has_current(headers: Mapping[str, str], tag: str) -> bool:
     """Return True if the request's ``If-None-Match`` header matches ``tag``.
 
     The header may list several weak or strong tags (RFC 9110, section 13.1.2), and scripts often
     omit the quotes. Searching for the tag's hex digits handles all of these cases, and also matches
     tags that a proxy has rewritten, such as ``"DIGITS-gzip"``.
     """
-    for name, value in headers:
-        if name == b"if-none-match" and (tag[3:-1].encode() in value or value.strip() == b"*"):
-            return True
-    return False
+    value = headers.get("if-none-match")
+    return value is not None and (tag[3:-1] in value or "*" in value)
 
 
 async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
@@ -355,15 +349,13 @@ async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
     )
     own = (*call.api.metrics.lines(), *streams)
     of_services = await call.registry.service_metrics()
-    return Response(
-        await exposition([*call.registry.metrics(), *of_services], own),
-        headers={"content-type": CONTENT_TYPE},
-    )
+    text = await exposition([*call.registry.metrics(), *of_services], own)
+    return BufferedResponse.of(text, 200, CONTENT_TYPE.encode())
 
 
 async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
     """Return the OpenAPI document."""
-    return Response(call.api.openapi, media_type="application/json")
+    return BufferedResponse(200, _JSON, call.api.openapi)
 
 
 def conditions_of(call: Call, health: HealthFilter) -> Query:
@@ -381,12 +373,12 @@ def conditions_of(call: Call, health: HealthFilter) -> Query:
 
 
 def json_response(response: msgspec.Struct, status: int = 200) -> Response:
-    return Response(_encode(response), status, media_type="application/json")
+    return BufferedResponse(status, _JSON, _encode(response))
 
 
 def status_response(value: msgspec.Struct) -> Response:
     """Return a JSON response for a struct that is or contains a node status."""
-    return Response(status_json_view(_encode(value)), media_type="application/json")
+    return BufferedResponse(200, _JSON, status_json_view(_encode(value)))
 
 
 # Health checks

@@ -9,18 +9,17 @@ id in ``Last-Event-ID``, as browsers do automatically, receives only the changes
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import AsyncGenerator, Collection, Iterator
 from itertools import islice
 from typing import Final
 
 import msgspec
-from starlette.types import Receive, Scope, Send
 
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.wire import Changes
 from waypost._server.api.http_server.disconnects import run_until_disconnect
+from waypost._server.api.http_server.request import Request
 from waypost._server.api.rest.bodies import ChangeEvent
 from waypost._server.registry.chunking import joined
 from waypost._server.registry.views.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
@@ -47,11 +46,6 @@ _RECORDS_AT_ONCE: Final = 200
 """The number of snapshot records to encode at a time.
 
 Small batches prevent a large snapshot from blocking the event loop.
-"""
-_FINAL_CHUNK_TIMEOUT_S: Final = 0.2
-"""The timeout for sending the final chunk of a stream.
-
-The timeout is short, so that a client that has stopped reading cannot delay the shutdown.
 """
 
 _encode = msgspec.json.Encoder().encode
@@ -85,7 +79,7 @@ class EventStreams:
 
 
 class EventStream:
-    """An ASGI response that streams watch events indefinitely."""
+    """A response that streams watch events indefinitely."""
 
     status_code: int = 200
 
@@ -105,38 +99,36 @@ class EventStream:
         self._first = first
         self._services = services
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+    async def send(self, request: Request) -> None:
         """Send events until the client disconnects or the server stops."""
         self._streams.open += 1
         try:
-            await run_until_disconnect(self._write(send), receive, self._streams.closing.wait())
+            await run_until_disconnect(self._write(request), request, self._streams.closing.wait())
         except Exception as error:
             log.error("An event stream failed with an unexpected error.", exc_info=error)
         finally:
             self._streams.open -= 1
             await self._items.aclose()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FINAL_CHUNK_TIMEOUT_S):
-                await send({"type": "http.response.body", "body": b"", "more_body": False})
+        request.end_response()
 
-    async def _write(self, send: Send) -> None:
+    async def _write(self, request: Request) -> None:
         headers = [
             (b"content-type", b"text/event-stream"),
             (b"cache-control", b"no-store"),
             (b"x-accel-buffering", b"no"),  # Disable response buffering in nginx.
         ]
-        await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
+        request.start_response(self.status_code, headers)
         loop = asyncio.get_running_loop()
-        await _send(send, b"retry: %d\n\n" % RECONNECT_MS)
+        await request.write(b"retry: %d\n\n" % RECONNECT_MS)
         sent_at = loop.time()
         item = self._first
         while True:
             for chunk in joined(self._events(item)):
-                await _send(send, chunk)
+                await request.write(chunk)
                 await asyncio.sleep(0)  # Yield to the event loop between chunks.
                 sent_at = loop.time()
             if loop.time() - sent_at >= BOOKMARK_S and isinstance(item, Changes):
-                await _send(send, _bookmark(item.revision))
+                await request.write(_bookmark(item.revision))
                 sent_at = loop.time()
             item = await anext(self._items)
 
@@ -183,7 +175,3 @@ def _changes(revision: Revision, changes: list[Change]) -> Iterator[bytes]:
 
 def _bookmark(revision: Revision) -> bytes:
     return b'event: bookmark\nid: %d\ndata: {"revision":%d}\n\n' % (revision, revision)
-
-
-async def _send(send: Send, data: bytes) -> None:
-    await send({"type": "http.response.body", "body": data, "more_body": True})

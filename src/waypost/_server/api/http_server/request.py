@@ -1,0 +1,258 @@
+"""One HTTP request, with the methods that read its body and send its response."""
+
+import asyncio
+from collections.abc import Hashable, Iterable
+from typing import Final, Protocol
+
+import msgspec
+
+from waypost._server.api.http_server.eager_task import EagerTask
+from waypost._server.api.http_server.responses import BufferedResponse, Header, framed_head
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.principals import Principal
+from waypost._server.registry.operations.agents import ForwardingAgent
+
+BODY_BYTES_HELD: Final = 65_536
+"""The number of request body bytes that may be buffered before the connection stops reading.
+
+Most bodies are smaller than this limit, so they are complete when their handler starts.
+"""
+HEADER_BYTES: Final = 160
+"""The approximate memory that a parsed header uses in addition to its text."""
+_QUERY_FACTOR: Final = 8
+"""The approximate memory that a parsed query or a compiled filter uses per byte of its text."""
+
+
+class ClientGone(Exception):
+    """The client disconnected, so no response is needed."""
+
+
+class HttpClient(msgspec.Struct, kw_only=True):
+    """The client of a connection, or the client on whose behalf a trusted proxy sent a request."""
+
+    address: str
+    info: ClientInfo
+    scheme: str = "http"
+    is_exposed: bool = False
+    """True if the client is on another machine and does not use TLS."""
+    own_host: str = ""
+    """The address of this machine that the client connected to."""
+    operator: Principal | None = None
+    """The principal of all requests, if the client uses the operator socket."""
+    agent: ForwardingAgent | None = None
+    is_forwarded: bool = False
+    """True if this is a copy for one request from a trusted proxy."""
+    credentials: Hashable = None
+    """The headers that last authenticated ``info.principal``. See ``ApiDispatcher``."""
+
+
+class RequestHead(msgspec.Struct, frozen=True, gc=False):
+    """The parsed request line and headers, which identical requests share."""
+
+    method: str
+    path: str
+    """The percent-decoded path."""
+    raw_path: bytes
+    query_string: bytes
+    headers: dict[str, str]
+    """The values by lowercase name. The values of a repeated header are joined with commas."""
+    header_count: int = 0
+    header_bytes: int = 0
+    has_body: bool = False
+    http_version: str = "1.1"
+    keeps: bool = True
+    """True if the client wants to keep the connection open."""
+
+
+class Stream(Protocol):
+    """The methods of ``HttpConnection`` that a request needs."""
+
+    def write(self, parts: list[bytes]) -> None: ...
+
+    async def drained(self, size: int = 0, response: Hashable = None) -> None: ...
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def completed(self, request: "Request") -> None: ...
+
+
+class Request:
+    """A request in progress. ``RequestHead`` describes the attributes that come from it."""
+
+    __slots__ = (
+        "_buffer",
+        "_connection",
+        "_gone",
+        "_is_chunked",
+        "_is_gone",
+        "_is_responding",
+        "_received",
+        "_retained",
+        "_waiter",
+        "awaited",
+        "awaited_since",
+        "body",
+        "client",
+        "head",
+        "headers",
+        "is_complete",
+        "is_over",
+        "keeps",
+        "method",
+        "path",
+        "query_string",
+        "task",
+    )
+
+    def __init__(self, connection: Stream, client: HttpClient, head: RequestHead) -> None:
+        self.client = client
+        self.head = head
+        self.method = head.method
+        self.path = head.path
+        self.query_string = head.query_string
+        self.headers = head.headers
+        """The headers. Replace the dict to change them, because other requests may share it."""
+        self.keeps = head.keeps
+        """True if the connection stays open after the response."""
+        self.body: bytes | None = None if head.has_body else b""
+        """The whole body, or None while ``read_body`` would have to wait for it."""
+        self.is_complete = self.is_over = False
+        self.task: EagerTask | asyncio.Future[None] | None = None
+        """The task that handles the request, or the future that the request is waiting for."""
+        self.awaited: asyncio.Future[None] | None = None
+        """The future that ``at_once`` returned for this request, if any."""
+        self.awaited_since = 0.0
+        self._connection = connection
+        self._buffer = b""
+        self._received = 0
+        self._is_gone = self._is_chunked = self._is_responding = False
+        self._waiter: asyncio.Future[None] | None = None
+        self._gone: asyncio.Future[None] | None = None
+        self._retained: tuple[int, Hashable]
+
+    # Calls from the connection
+
+    @property
+    def is_full(self) -> bool:
+        """True if the handler must read the buffered body before more is received."""
+        return len(self._buffer) > BODY_BYTES_HELD
+
+    @property
+    def can_be_refused(self) -> bool:
+        """True if the request has changed nothing and has no response yet."""
+        has_begun = self.is_complete or not self.head.has_body
+        return not self._is_responding and (self.method == "GET" or not has_begun)
+
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory that the request uses until it has a response."""
+        head = self.head
+        url = 2 * len(head.raw_path) + _QUERY_FACTOR * len(head.query_string)
+        return url + head.header_bytes + HEADER_BYTES * head.header_count + self._received
+
+    def feed(self, body: bytes) -> None:
+        if self._gone is not None:
+            return  # The handler has responded to the head, and only waits for the client to leave.
+        self._buffer += body
+        self._received += len(body)
+        if self._received > BODY_BYTES_HELD and self.is_full:
+            self._connection.pause_reading()
+        if self._waiter is not None:
+            _wake(self._waiter)
+
+    def complete(self) -> None:
+        self.is_complete = True
+        if len(self._buffer) == self._received <= BODY_BYTES_HELD:
+            self.body = self._buffer
+        if self._waiter is not None:
+            _wake(self._waiter)
+
+    def leave(self) -> None:
+        """Mark the client as disconnected, and wake the handler."""
+        self._is_gone = True
+        _wake(self._waiter)
+        _wake(self._gone)
+
+    def cancel(self) -> None:
+        """Cancel the handler. The connection is then aborted."""
+        if self.task is not None:
+            self.task.cancel()
+
+    # Calls from the handler
+
+    async def read_chunk(self) -> bytes:
+        """Return the next part of the body, or b"" at its end. It may raise ``ClientGone``."""
+        if self._waiter is None and not (self._received or self.is_complete):  # noqa: SIM102
+            if self.headers.get("expect") == "100-continue":
+                self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
+        while not (self._buffer or self.is_complete or self._is_gone):
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        if self._is_gone:
+            raise ClientGone
+        chunk, self._buffer = self._buffer, b""
+        if not self.is_complete:
+            self._connection.resume_reading()
+        return chunk
+
+    def disconnected(self) -> "asyncio.Future[None]":
+        """Discard the rest of the body, and return a future for the client's disconnection."""
+        if self._gone is None or self._gone.cancelled():
+            self._gone = asyncio.get_running_loop().create_future()
+        if self._is_gone:
+            _wake(self._gone)
+        elif not self.is_complete:
+            self._buffer = b""
+            self._connection.resume_reading()
+        return self._gone
+
+    def respond(self, response: BufferedResponse) -> None:
+        """Send a complete response."""
+        if self._is_gone:
+            return
+        body, request = response.body, (self.method, self.head.http_version, self.keeps)
+        head, self.keeps, _ = framed_head(
+            response.status_code, response.headers, len(body), request
+        )
+        self.is_over = self._is_responding = True
+        self._connection.write([head] if self.method == "HEAD" else [head, body])
+        self._connection.completed(self)
+
+    def start_response(
+        self,
+        status: int,
+        headers: Iterable[Header],
+        length: int | None = None,
+        retained: tuple[int, Hashable] = (0, None),
+    ) -> None:
+        """Send the head of a response whose body follows through ``write`` and ``end_response``.
+
+        ``retained`` is the size and a unique key of a body that stays in memory until it is sent.
+        """
+        request = self.method, self.head.http_version, self.keeps
+        head, self.keeps, self._is_chunked = framed_head(status, headers, length, request)
+        self._is_responding, self._retained = True, retained
+        if not self._is_gone:
+            self._connection.write([head])
+
+    async def write(self, chunk: bytes) -> None:
+        """Send a part of the body, and wait until the write buffer has drained."""
+        if chunk and not (self._is_gone or self.method == "HEAD"):
+            framed = [b"%x\r\n" % len(chunk), chunk, b"\r\n"] if self._is_chunked else [chunk]
+            self._connection.write(framed)
+            await self._connection.drained(*self._retained)
+
+    def end_response(self) -> None:
+        if self._is_gone or not self._is_responding:
+            return
+        if self._is_chunked:
+            self._connection.write([b"0\r\n\r\n"])
+        self.is_over = True
+        self._connection.completed(self)
+
+
+def _wake(waiter: "asyncio.Future[None] | None") -> None:
+    if waiter is not None and not waiter.done():
+        waiter.set_result(None)

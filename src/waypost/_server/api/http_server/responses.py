@@ -1,0 +1,113 @@
+"""The types of HTTP responses, and the encoding of their heads.
+
+Response header names are capitalized as Go's HTTP server does it, for example ``X-Consul-Index``,
+because some scripts match them case-sensitively.
+"""
+
+import functools
+import time
+from collections.abc import Iterable, Mapping
+from email.utils import formatdate
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+
+Header = tuple[bytes, bytes]
+Headers = list[Header]
+TEXT: Final = b"text/plain; charset=utf-8"
+_NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
+_STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
+
+
+class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
+    """A response whose whole body is in memory."""
+
+    status_code: int
+    headers: Headers
+    body: bytes
+
+    @staticmethod
+    def of(
+        body: bytes = b"",
+        status_code: int = 200,
+        content_type: bytes = b"",
+        headers: Iterable[Header] = (),
+    ) -> "BufferedResponse":
+        """Create a response, adding Content-Type to ``headers``."""
+        if content_type:
+            return BufferedResponse(status_code, [*headers, (b"content-type", content_type)], body)
+        return BufferedResponse(status_code, [*headers], body)
+
+
+def encode_headers(headers: Mapping[str, str]) -> Headers:
+    return [(name.encode(), value.encode("latin-1", "replace")) for name, value in headers.items()]
+
+
+def framed_head(
+    status: int, headers: Iterable[Header], length: int | None, request: tuple[str, str, bool]
+) -> tuple[bytes, bool, bool]:
+    """Add the framing headers and the date, and encode a response head.
+
+    ``length`` is the size of the body, or None if it is unknown. ``request`` has the request's
+    method, its HTTP version, and whether its client wants to keep the connection. Return the head,
+    whether the connection stays open, and whether the body is chunked.
+    """
+    return _framed(status, tuple(headers), length, request, int(time.time()))
+
+
+@functools.lru_cache(256)  # The result is cached, because many responses have identical headers.
+def _framed(
+    status: int,
+    given: tuple[Header, ...],
+    length: int | None,
+    request: tuple[str, str, bool],
+    second: int,
+) -> tuple[bytes, bool, bool]:
+    method, http_version, keeps = request
+    headers, is_chunked = list(given), False
+    has_length = any(name == b"content-length" for name, _ in headers)
+    if not has_length and status >= 200 and status not in (204, 304):
+        if length is not None:
+            headers.append((b"content-length", b"%d" % length))
+        elif http_version == "1.1":
+            is_chunked = method != "HEAD"
+            headers.append((b"transfer-encoding", b"chunked"))
+        else:
+            keeps = False
+    if (b"connection", b"close") in headers:
+        keeps = False
+    elif not keeps:
+        headers.append((b"connection", b"close"))
+    elif http_version == "1.0":
+        headers.append((b"connection", b"keep-alive"))
+    return _encode_head(status, headers) + _date(second), keeps, is_chunked
+
+
+class _Names(dict[bytes, bytes]):
+    """A cache that maps lowercase header names to their capitalized wire form."""
+
+    def __missing__(self, name: bytes) -> bytes:
+        written = self[name] = name.title() + b": "
+        return written
+
+
+_names: Final = _Names()
+
+
+@functools.lru_cache(1)
+def _date(second: int) -> bytes:
+    return b"Date: " + formatdate(second, usegmt=True).encode() + b"\r\n\r\n"
+
+
+def head_of(status: int, headers: Iterable[Header]) -> bytes:
+    """Encode a response head with the given headers and the current date."""
+    return _encode_head(status, headers) + _date(int(time.time()))
+
+
+def _encode_head(status: int, headers: Iterable[Header]) -> bytes:
+    """Encode the status line and headers, without the Date header and the final blank line."""
+    lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
+    # Replace CR, LF and NUL, so that a value echoed from the request cannot inject headers.
+    lines += [_names[name] + value.translate(_NOT_IN_VALUES) for name, value in headers]
+    return b"\r\n".join([*lines, b""])
