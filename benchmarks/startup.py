@@ -24,7 +24,7 @@ RUNS = 5
 """The number of processes for each client. The result is their median."""
 
 _PROGRAM = """
-import json, os, time
+import gc, json, os, time
 
 def resident_mb():
     with open("/proc/self/statm") as file:
@@ -32,6 +32,7 @@ def resident_mb():
 
 url = os.environ["PROVIDER"]
 {prepare}
+gc.collect()  # Otherwise, a full collection of the library's objects may happen to be due.
 mb, began = resident_mb(), time.process_time()
 import waypost
 {call}

@@ -37,7 +37,7 @@ async def connect_to_node(
     if not fingerprint:
         await connect_to_any(protocol, addresses, port)
         return
-    # Import this module lazily, because it takes longer to load than the rest of the client.
+    # Import this module lazily, because a client without TLS does not need cryptography.
     try:
         from waypost._protocol.verify_node import check_node
     except ImportError as error:

@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from waypost._protocol.verify_node import fingerprint_of
 from waypost.errors import Invalid
 
 SigningKey = ec.EllipticCurvePrivateKey
@@ -229,11 +230,6 @@ def registry_of_node(certificate: x509.Certificate) -> str:
 def fingerprint(key: SigningKey) -> str:
     """Return the first 128 bits of the public key's SHA-256 hash as 32 hexadecimal digits."""
     return fingerprint_of(_encoded(key.public_key()))
-
-
-def fingerprint_of(encoded: bytes) -> str:
-    """Return the fingerprint of a DER-encoded public key."""
-    return hashlib.sha256(encoded).hexdigest()[:32]
 
 
 def key_hash(key: ec.EllipticCurvePublicKey) -> bytes:

@@ -9,17 +9,19 @@ cannot decrypt the traffic.
 This module parses the certificate's DER encoding itself, because cryptography before version 44
 cannot parse the OID of the registry key extension. The parser need not be strict. OpenSSL has
 already parsed the certificate, and the registry must have signed the bytes that hold both keys.
+
+Every client process imports this module. It avoids the ``x509`` and ``serialization`` modules of
+cryptography, which would triple the time of that import.
 """
 
+import hashlib
 from functools import lru_cache
 from typing import Final
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import load_der_public_key
 
-from waypost._protocol.certificates import fingerprint_of
 from waypost.errors import Unavailable
 
 _NODE_CACHE_MAX: Final = 64
@@ -31,6 +33,11 @@ _REGISTRY_OF_NODE: Final = bytes.fromhex("06146983e1af8ed6ffbbaab6f583c2b686fffa
 """The DER encoding of ``certificates.REGISTRY_OF_NODE``."""
 
 
+def fingerprint_of(encoded: bytes) -> str:
+    """Return the fingerprint of a DER-encoded public key."""
+    return hashlib.sha256(encoded).hexdigest()[:32]
+
+
 @lru_cache(_NODE_CACHE_MAX)
 def check_node(certificate: bytes, fingerprint: str) -> None:
     """Raise ``Unavailable`` unless the certificate belongs to a node of the given registry."""
@@ -40,8 +47,9 @@ def check_node(certificate: bytes, fingerprint: str) -> None:
         raise _impostor(fingerprint, "it is not a node certificate") from None
     if fingerprint_of(registry) != fingerprint:
         raise _impostor(fingerprint, f"it belongs to the registry {fingerprint_of(registry)}")
-    key = load_der_public_key(registry)
-    assert isinstance(key, ec.EllipticCurvePublicKey), "A registry key must be an EC key."
+    # The fingerprint matches, so these bytes are the registry's own P-256 key (RFC 5480).
+    _algorithm, point = _children(registry)
+    key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), _bits(point))
     try:
         key.verify(signature, signed, ec.ECDSA(hashes.SHA256()))
     except InvalidSignature:
@@ -60,9 +68,7 @@ def _parse(certificate: bytes) -> tuple[bytes, bytes, bytes]:
     for extension in _children(extensions):
         oid, *_, value = _children(extension)
         if oid == _REGISTRY_OF_NODE:
-            # Skip the first byte of the signature. In a DER bit string, that byte holds the number
-            # of unused bits.
-            return signed, _content(signature)[1:], _content(value)
+            return signed, _bits(signature), _content(value)
     raise ValueError("The certificate has no registry key.")
 
 
@@ -80,6 +86,11 @@ def _children(element: bytes) -> list[bytes]:
 def _content(element: bytes) -> bytes:
     start, end = _bounds(element)
     return element[start:end]
+
+
+def _bits(element: bytes) -> bytes:
+    """Return the content of a DER bit string, without the byte that counts its unused bits."""
+    return _content(element)[1:]
 
 
 def _bounds(data: bytes) -> tuple[int, int]:
