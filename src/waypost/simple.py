@@ -50,6 +50,7 @@ from waypost.integrations._outbound.balancer import (
     router_of,
     shared_route,
 )
+from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_transports import classify_httpx_error
 from waypost.integrations._outbound.sync_call import SyncCall
 from waypost.integrations._outbound.tls import declares_tls
@@ -449,13 +450,9 @@ class _Http:
 
         with self._lock:
             if self._clients is None:
-                cookies = CookieJar()
-                self._clients = (
-                    httpx2.Client(cookies=cookies),
-                    httpx2.Client(
-                        cookies=cookies, limits=httpx2.Limits(max_keepalive_connections=0)
-                    ),
-                )
+                context = DeferredContext(httpx2.create_ssl_context)
+                make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
+                self._clients = make(), make(limits=httpx2.Limits(max_keepalive_connections=0))
             return self._clients
 
 

@@ -9,7 +9,7 @@ import ssl
 import sys
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from math import inf
 from typing import Any, ClassVar, Final, Self, TypedDict, Unpack, cast
 
@@ -25,6 +25,7 @@ from waypost.integrations._outbound.balancer import (
     CallRouter,
     router_of,
 )
+from waypost.integrations._outbound.deferred_context import DeferredContext
 from waypost.integrations._outbound.httpx_connections import InstanceTransport, lookup_limit_s
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.open_body import OpenBody
@@ -159,11 +160,11 @@ class _AnyTransport:
         module = self._library.module
         tls = {name: value for name, value in options.items() if name in _TLS_OPTIONS}
         # Share one SSL context among all instances, because creating a context takes about 80 ms.
-        self._options: dict[str, Any] = {
-            **options,
-            "verify": module.create_ssl_context(**tls),
-            "cert": None,
-        }
+        # Load the caller's own files now, so that the constructor reports a wrong path.
+        create = partial(module.create_ssl_context, **tls)
+        is_default = options.get("verify", True) is True and not options.get("cert")
+        context = DeferredContext(create) if is_default else create()
+        self._options: dict[str, Any] = {**options, "verify": context, "cert": None}
         make = getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
