@@ -45,7 +45,7 @@ _HOMES = {
     "Service": "waypost._client.service",
     "ServiceCall": "waypost._client.service",
     "AgentProtocol": "waypost._protocol.agents.descriptions",
-    "Description": "waypost._protocol.agents.descriptions",
+    "Description": "waypost._protocol.agents.keys",
     "description_of": "waypost._protocol.agents.descriptions",
     "CheckKind": "waypost._protocol.health_checks",
     "CheckState": "waypost._protocol.health_checks",

@@ -12,7 +12,8 @@ from waypost._client.live_views import Watch
 from waypost._client.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ResolveResult, ServiceList
 from waypost._client.service import Service, ServiceCall
-from waypost._protocol.agents.descriptions import AgentProtocol, Description, description_of
+from waypost._protocol.agents.descriptions import AgentProtocol, description_of
+from waypost._protocol.agents.keys import Description
 from waypost._protocol.commands import OverrideField
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
 from waypost._protocol.identities import AuthMode

@@ -9,8 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from waypost._protocol import health_checks
-from waypost._protocol.agents.descriptions import with_protocol_checks
-from waypost._protocol.agents.mcp_messages import DISCOVER, DISCOVER_HEADERS
+from waypost._protocol.agents.keys import FIRST_KEYS
 from waypost._protocol.host_port import join_host_port, url_host
 from waypost.errors import Invalid
 from waypost.model import Instance
@@ -79,6 +78,10 @@ def checks_for(
         Invalid: A check is invalid.
     """
     checks = None if given is None else complete_checks(given, instance.host, instance.port)
+    if FIRST_KEYS.isdisjoint(instance.meta):
+        return checks
+    from waypost._protocol.agents.descriptions import with_protocol_checks
+
     return with_protocol_checks(instance, checks)
 
 
@@ -118,6 +121,8 @@ def _as_http(check: Check) -> Check:
     """Convert an MCP check to the equivalent HTTP check, which the registry recognizes."""
     if not check.mcp or check.http:
         return check
+    from waypost._protocol.agents.mcp_messages import DISCOVER, DISCOVER_HEADERS
+
     headers = check.headers | DISCOVER_HEADERS
     return msgspec.structs.replace(
         check, mcp="", http=check.mcp, method="POST", headers=headers, body=DISCOVER

@@ -34,7 +34,7 @@ from waypost._client.thread import (
     on_client_loop,
 )
 from waypost._protocol import wire
-from waypost._protocol.agents.descriptions import Description, as_meta
+from waypost._protocol.agents.keys import Description
 from waypost._protocol.commands import (
     Deregister,
     OperatorValues,
@@ -206,7 +206,11 @@ class Registry:
                 ``wait`` is set or ``ttl`` is 0. The instance is not registered later.
         """
         validate_types(port=port, host=host, id=id, weight=weight, zone=zone, version=version)
-        meta = validate_meta(meta) | as_meta(mcp, a2a)
+        meta = validate_meta(meta)
+        if mcp is not None or a2a is not None:
+            from waypost._protocol.agents.descriptions import as_meta
+
+            meta = meta | as_meta(mcp, a2a)
         instance = Instance(
             service,
             id or "to-be-made-up",

@@ -14,9 +14,9 @@ without traffic soon returns to the normal weight.
 from bisect import bisect_left
 from collections.abc import Collection
 from itertools import accumulate
-from statistics import median_low
 from typing import Final
 
+from waypost.balance._averages import median_low
 from waypost.model import InstanceId, LoadReport
 
 REPORT_S: Final = 0.05

@@ -13,9 +13,9 @@ Sources: Envoy's outlier detection, and gRFC A50.
 
 from collections.abc import Sequence
 from math import exp, log, sqrt
-from statistics import fmean, median, median_low
 from typing import Final, Literal
 
+from waypost.balance._averages import fmean, median, median_low
 from waypost.balance.endpoint import Endpoint
 
 Failure = Literal["unsent", "timeout", "error"]

@@ -10,7 +10,6 @@ or load balancer replaces that address with the metadata key ``public_base_url``
 """
 
 import re
-from collections.abc import Mapping
 from functools import lru_cache
 from itertools import count, takewhile
 from typing import Any, Final, Literal, cast
@@ -19,17 +18,15 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 
 from waypost._protocol.agents import agent_card, mcp_messages, server_json
+from waypost._protocol.agents.keys import FIRST_KEYS, Description
 from waypost._protocol.agents.packing import compact_json, pack, unpack
 from waypost._protocol.health_checks import Check, protocol_of, validate_checks
 from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid
 from waypost.model import Instance
 
-Description = Mapping[str, Any]
 AgentProtocol = Literal["mcp", "a2a"]
 PROTOCOLS: Final[tuple[AgentProtocol, ...]] = ("mcp", "a2a")
-FIRST_KEYS: Final = frozenset(("mcp", "mcp-0", "a2a-0"))
-"""The metadata keys that mark an instance as an MCP server or an A2A agent."""
 HTTP_BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
 """The A2A transport protocols that Waypost supports in health checks and agent listings."""
 _BASE_URL: Final = re.compile(
@@ -53,7 +50,6 @@ _DEPTH_MAX: Final = 32
 
 Deeply nested JSON could make an encoder or decoder exceed Python's recursion limit.
 """
-_CHUNK_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
 _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.-]*", re.ASCII)
 VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)[\w${][\w.+!@${}-]{0,254}", re.ASCII)
 """An exact version, or a placeholder such as ``${VERSION}`` that a release script replaces."""
@@ -172,11 +168,6 @@ def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
         chunks = re.findall(f".{{1,{_CHUNK_CHARS}}}", text)
         meta |= {f"{protocol}-{number}": chunk for number, chunk in enumerate(chunks)}
     return meta
-
-
-def chunks_in(meta: Mapping[str, str]) -> dict[str, str]:
-    """Return the metadata pairs that contain description chunks."""
-    return {key: value for key, value in meta.items() if _CHUNK_KEY.fullmatch(key)}
 
 
 def text_of(instance: Instance, protocol: AgentProtocol) -> str:

@@ -12,7 +12,8 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from waypost._protocol.agents.descriptions import FIRST_KEYS, AgentProtocol, read_description
+from waypost._protocol.agents.descriptions import AgentProtocol, read_description
+from waypost._protocol.agents.keys import FIRST_KEYS
 from waypost._protocol.health_checks import protocol_of
 from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.permissions import mcp_alias
