@@ -56,8 +56,9 @@ def ours(
             stderr=(log := stack.enter_context(tempfile.NamedTemporaryFile())),
             text=True,
         )
-        stack.callback(_end, process)
         assert process.stdout is not None
+        stack.enter_context(process.stdout)
+        stack.callback(_end, process)
         line = process.stdout.readline()
         if not line:
             raise RuntimeError(f"The registry did not start: {Path(log.name).read_text()}")

@@ -92,7 +92,7 @@ class _Provider(BaseHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def _deployment(build: Build) -> Iterator[dict[str, str]]:
+def deployment(build: Build) -> Iterator[dict[str, str]]:
     """Run a secured registry and one provider, and yield the environment for a consumer."""
     with contextlib.ExitStack() as stack:
         secret = stack.enter_context(tls.secret_option())
@@ -117,7 +117,7 @@ def first_calls(build: Build) -> dict[str, Cost]:
     The build's environment must contain ``LIBRARIES``. See ``install_libraries``.
     """
     costs: dict[str, Cost] = {}
-    with _deployment(build) as environment:
+    with deployment(build) as environment:
         for name, (prepare, call) in CLIENTS.items():
             program = _PROGRAM.format(prepare=prepare, call=call)
             build.run("-c", program, **environment)  # Compile the modules.

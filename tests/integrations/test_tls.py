@@ -1,6 +1,7 @@
 """Tests of calls to instances that use TLS."""
 
 import asyncio
+import importlib
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -155,3 +156,22 @@ async def test_grpc_uses_tls_where_it_is_declared(
         await server.stop(None)
 
     assert raised.value.code() == grpc.StatusCode.UNIMPLEMENTED
+
+
+@pytest.mark.parametrize("is_trusted", [True, False])
+@pytest.mark.parametrize("name", ["httpx", "httpx2"])
+async def test_httpx_verifies_with_the_default_certificates(
+    name: str, is_trusted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library, adapter = importlib.import_module(name), getattr(waypost, name)
+    async with mixed(tmp_path, scheme="https") as (_, secure, balancer, ca):
+        if is_trusted:
+            monkeypatch.setenv("SSL_CERT_FILE", ca)
+        with library.Client(transport=adapter.Transport(balancer)) as client:
+            for _ in range(2):
+                await asyncio.to_thread(client.post, "http://orders/")
+        async with library.AsyncClient(transport=adapter.AsyncTransport(balancer)) as client:
+            for _ in range(2):
+                await client.post("http://orders/")
+
+        assert len(secure.requests) == (2 if is_trusted else 0)
