@@ -284,7 +284,7 @@ def has_current(headers: Mapping[str, str], tag: str) -> bool:
     tags that a proxy has rewritten, such as ``"DIGITS-gzip"``.
     """
     value = headers.get("if-none-match")
-    return value is not None and (tag[3:-1] in value or "*" in value)
+    return value is not None and (tag[3:-1] in value or "*" in value.replace(",", " ").split())
 
 
 async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
