@@ -7,6 +7,7 @@ from waypost._protocol.name_caches import name_cache
 Address = IPv4Address | IPv6Address
 
 
+@name_cache(65_536)
 def is_loopback(host: str) -> bool:
     """Return True if the host is a loopback address or ``localhost``."""
     found = read_address(host)

@@ -105,15 +105,17 @@ class Agent:
     def __init__(self, call: Call) -> None:
         self._call = call
         self.node = _node_of_call(call)
+        self._servers = call.state.servers()
 
     @property
     def nodes(self) -> NodesView:
-        return self._call.view().nodes
+        call = self._call
+        return NodesView(call.reads.catalog, self._servers, call.state.datacenter)
 
     @property
     def is_server(self) -> bool:
         """True if the Consul node that the request refers to is a registry server."""
-        return self.node in dict(self._call.state.servers())
+        return self.node in dict(self._servers)
 
     @property
     def is_registered(self) -> bool:
@@ -182,12 +184,11 @@ class Agent:
 
         The ``names`` module describes how the two kinds of id are mapped.
         """
-        state = self._call.state
         return instance_id(
             self._call.reads.catalog.service(service) or {},
             service_id,
             self.node,
-            is_alone=len(state.servers()) == 1 and self.node == self._call.reads.name,
+            is_alone=len(self._servers) == 1 and self.node == self._call.reads.name,
         )
 
 
@@ -213,8 +214,8 @@ def displaced(catalog: CatalogReader, node: str, want: WantedService) -> list[Co
     """Return the commands that remove the client's other services with the same id on a node."""
     return [
         Deregister(each.instance.service, each.instance.id)
-        for each in services_on(catalog, node, want.service_id)
-        if each.instance.service != want.service and may_change(catalog, each)
+        for each in services_on(catalog, node, want.service_id, other_than=want.service)
+        if may_change(catalog, each)
     ]
 
 
@@ -635,7 +636,7 @@ def _node_commands(agent: Agent, address: str) -> list[Command]:
 
     The list is empty if the node's address is already known or the client may not write nodes.
     """
-    if agent.is_server or address == agent.node or agent.is_registered:
+    if address == agent.node or agent.is_server or agent.is_registered:
         return []
     command = PutNode(NodeEntry(agent.node, address))
     return [command] if is_allowed(command) else []

@@ -141,7 +141,7 @@ class Call:
         return await read_body(self._request)
 
     async def body(self, form: type[_T]) -> _T:
-        return decode(await self.content(), form)
+        return decode(self._request.body or await self.content(), form)
 
     async def read(self, topic: Topic) -> Revision:
         """Wait until the request's consistency mode and blocking index are satisfied.
@@ -237,7 +237,8 @@ class Call:
             if type(outcome) is not int:
                 with contextlib.suppress(*(_GONE if may_be_gone else ())):
                     unwrap(outcome)
-        await self.written(done.revision)
+        if done.revision > self.reads.revision:
+            await self.written(done.revision)
         return done.revision
 
     async def withdraw(self, node: NodeName, service_id: str = "") -> None:

@@ -169,18 +169,22 @@ def put_by_id(keyed: dict[str, Any], key: str, entry: object) -> None:
     keyed[key] = entry
 
 
-def services_on(catalog: CatalogReader, node: NodeName, service_id: str) -> list[Record]:
+def services_on(
+    catalog: CatalogReader, node: NodeName, service_id: str, other_than: ServiceName = ""
+) -> list[Record]:
     """Return the instances with this Consul service id on a node, in order of precedence.
 
     There is usually just one, but clients with different tokens may have chosen the same id.
+    The instances of the service ``other_than`` are omitted.
     """
-    found = [
-        (catalog.service(service) or {})[instance_id]
-        for instance_id in (qualified_id(service_id, node), service_id)
-        for service, _ in catalog.nodes.with_id(node, instance_id)
-    ]
-    found = [record for record in found if service_id_of(record.instance) == service_id]
-    return sorted(found, key=partial(precedence, catalog))
+    nodes, found = catalog.nodes, list[Record]()
+    for instance_id in (qualified_id(service_id, node), service_id):
+        for service, _ in nodes.with_id(node, instance_id):
+            if service != other_than:
+                record = (catalog.service(service) or {})[instance_id]
+                if service_id_of(record.instance) == service_id:
+                    found.append(record)
+    return sorted(found, key=partial(precedence, catalog)) if len(found) > 1 else found
 
 
 def tagged(address: str) -> dict[str, str]:

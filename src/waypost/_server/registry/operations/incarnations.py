@@ -29,8 +29,8 @@ def validate_incarnation(
 
     The check is skipped if ``incarnation`` is 0.
     """
-    record = (catalog.service(service) or {}).get(instance_id)
-    if record is not None and 0 < incarnation < record.instance.incarnation:
+    record = (catalog.service(service) or {}).get(instance_id) if incarnation > 0 else None
+    if record is not None and incarnation < record.instance.incarnation:
         unwrap(superseded(instance_id, incarnation, record.instance.incarnation))
 
 

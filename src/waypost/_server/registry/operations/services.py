@@ -180,13 +180,13 @@ class NodeRegistry:
         Returns:
             The revision and incarnation of the registration.
         """
-        validate_incarnation(
-            self._visible().catalog, instance.service, instance.id, instance.incarnation
-        )
         session = _lease_of(instance.service, instance.id) if ttl_ms else ""
         plain = Register(instance, session, health, why)
         register = plain if checks is None else RegisterChecked(plain, checks)
         require(register)
+        validate_incarnation(
+            self._node.catalog, instance.service, instance.id, instance.incarnation
+        )
         commands: list[Command] = [with_new_incarnation(self._node.catalog, register)]
         held = self._node.owned(session)
         grace_ms = min(suspect_ms or ttl_ms, ttl_ms)
@@ -194,7 +194,7 @@ class NodeRegistry:
             self._node.sessions.renewed(held, self._node.clock())
         elif session:
             commands.insert(0, Attach(session, self._node.name, ttl_ms, grace_ms))
-        done = await self.write(commands)
+        done = await write_for(self._node, PRINCIPAL.get(), commands)
         # If there are two commands, the first is an Attach. That command creates the session even
         # if the registration is rejected, so always track the session's lease.
         if len(commands) == 2:
@@ -219,19 +219,22 @@ class NodeRegistry:
 
     async def renew(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Renew the lease of an instance that was registered with ``register``."""
-        require(Attach(_lease_of(service, instance_id), self._node.name, 0, 0))
-        await self._node.freshness.require_majority()
+        lease = _lease_of(service, instance_id)
+        # This grant includes the permission to see the service, so no filtered view is needed.
+        require(Attach(lease, self._node.name, 0, 0))
+        if self._node.is_cut_off:
+            await self.require_majority()
         try:
-            record = self._visible().record(service, instance_id)
+            record = self.unfiltered.record(service, instance_id)
         except (UnknownService, UnknownInstance):
             # The instance may have just been registered through another node. Catch up with the
             # log, and then repeat the lookup.
             await self._node.barrier()
-            record = self._visible().record(service, instance_id)
-        validate_incarnation(self._visible().catalog, service, instance_id, incarnation)
+            record = self.unfiltered.record(service, instance_id)
+        validate_incarnation(self._node.catalog, service, instance_id, incarnation)
         if record.session == "":
             return self._node.revision  # A permanent instance has no lease.
-        if self.is_connected(service, instance_id):
+        if record.session != lease:
             raise Rejected(
                 f"{service}/{instance_id} is kept alive by its provider's connection and cannot "
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
