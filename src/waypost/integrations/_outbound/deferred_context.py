@@ -16,7 +16,7 @@ class DeferredContext(ssl.SSLContext):
     This object itself trusts no certificate, so a handshake that bypassed these methods would fail.
     """
 
-    def __new__(cls, _create: Callable[[], ssl.SSLContext]) -> Self:
+    def __new__(cls, *_args: Any, **_kwargs: Any) -> Self:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, create: Callable[[], ssl.SSLContext]) -> None:
