@@ -21,7 +21,7 @@ import uuid  # noqa: F401
 from pathlib import Path
 from typing import NoReturn
 
-SERVER_MODULES = ("httptools", "starlette", "uvloop", "zstandard")
+SERVER_MODULES = ("httptools", "uvloop", "zstandard")
 UNIX_MODULES = ("fcntl", "grp", "pty", "pwd", "resource", "termios", "tty")
 WINDOWS_SIGNALS = ("SIGABRT", "SIGFPE", "SIGILL", "SIGINT", "SIGSEGV", "SIGTERM")
 UNIX_NAMES = {

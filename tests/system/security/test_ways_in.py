@@ -228,3 +228,24 @@ async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
     finally:
         page.shutdown()
         page.server_close()
+
+
+async def test_connection_follows_each_token_and_each_change_of_its_identity(
+    server: Mounted,
+) -> None:
+    web, db = await allow(server.server, "web"), await allow(server.server, "db")
+
+    async def register(token: str, status: int) -> None:
+        body = {"host": "127.0.0.1", "port": 9}
+        path = "/api/v1/services/web/instances/a"
+        await server.request(
+            path, status, method="PUT", json=body, headers=bearer(token) if token else {}
+        )
+
+    await register(web, 201)
+    await register(db, 403)
+    await register(web, 200)
+    await register("", 401)
+    await register(web, 200)
+    await administer(server.server, "revoke", "web")
+    await register(web, 401)

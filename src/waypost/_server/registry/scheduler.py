@@ -54,6 +54,7 @@ class Scheduler:
 
     def __init__(self) -> None:
         self._queues = [deque[Callback]() for _ in Priority]
+        self._together: list[Callback] = []
         self._is_scheduled = False
         """True if ``_iterate`` will run in the next iteration."""
         self._is_spent = False
@@ -111,6 +112,17 @@ class Scheduler:
             callback()
         else:
             self.defer(callback, priority)
+
+    def call_together(self, callback: Callback) -> None:
+        """Run a short callback in the next iteration, which is cheaper than ``call_soon``."""
+        if not self._together:
+            asyncio.get_running_loop().call_soon(self._run_together, context=Context())
+        self._together.append(callback)
+
+    def _run_together(self) -> None:
+        callbacks, self._together = self._together, []
+        for callback in callbacks:
+            callback()
 
     def run(self, steps: Iterator[None]) -> None:
         """Exhaust a generator that yields before each step, starting now if there is time."""

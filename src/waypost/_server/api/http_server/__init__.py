@@ -1,6 +1,6 @@
 """The HTTP server that all HTTP-based APIs share.
 
-``server`` listens on the port, ``connection`` and ``exchange`` translate between bytes and ASGI,
-``dispatcher`` authenticates each request and selects its API, ``app`` defines the base class of the
-APIs, and ``router`` matches paths to handlers.
+``server`` listens on the port, and ``connection`` parses each ``request`` and starts its handler at
+once, in an ``eager_task``. ``dispatcher`` authenticates the request and selects the API. ``app`` is
+the base class of the APIs.
 """

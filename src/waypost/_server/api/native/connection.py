@@ -471,7 +471,7 @@ class NativeConnection(asyncio.Protocol):
         # Buffer the frame so that several frames are sent in one write. Writing to the transport is
         # more expensive than building a typical response, especially with TLS.
         if not self._outbox:
-            self.server.flush_soon(self)
+            self._scheduler.call_together(self.flush)
         self._outbox += encode_frame(kind, frame_id, body)
         if len(self._outbox) >= _RECORD_BYTES:
             self.flush()

@@ -86,7 +86,6 @@ class NativeServer:
         self._port = port
         self._connections: set[NativeConnection] = set()
         self._all_left = asyncio.Event()
-        self._to_flush: list[NativeConnection] = []
         self._to_notify: list[NativeConnection] = []
         """The connections that have yet to be asked to move to another node."""
         self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_HISTORY_MAX)
@@ -125,17 +124,6 @@ class NativeServer:
         """Recheck every client's permissions after a change to the access rules."""
         for connection in self.connections:
             connection.handler.reconsider()
-
-    def flush_soon(self, connection: NativeConnection) -> None:
-        """Flush a connection's buffered frames in the next event loop iteration."""
-        if not self._to_flush:
-            asyncio.get_running_loop().call_soon(self._flush_all)
-        self._to_flush.append(connection)
-
-    def _flush_all(self) -> None:
-        connections, self._to_flush = self._to_flush, []
-        for connection in connections:
-            connection.flush()
 
     def _enter(self) -> NativeConnection:
         return NativeConnection(self._node, self._registry, self)
