@@ -15,7 +15,7 @@ def test_agent_serves_under_the_host_name_until_it_is_stopped(world: World) -> N
             name = json.load(response)["Config"]["NodeName"]
         ended = agent.stop()
 
-    assert (name, ready["problem"]) == (socket.gethostname(), "")
+    assert (name, ready["event"], ready["problem"]) == (socket.gethostname(), "ready", "")
     assert ended.code == 0
     assert "WARNING" not in ended.err
 

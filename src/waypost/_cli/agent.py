@@ -137,7 +137,7 @@ def _ready_line(running: Agent) -> str:
     session, addresses = running.session, running.addresses
     if not sys.stdout.isatty():
         state = {"name": session.name, "address": session.address, "problem": session.problem}
-        return json.dumps(addresses | state)
+        return json.dumps({"event": "ready"} | addresses | state)
     return (
         f"The agent of {session.name} is listening: http://{addresses['http']} (Consul API), "
         f"{addresses['dns']} (DNS)\n"
