@@ -6,7 +6,6 @@ refused and repeated writes and one for the rest, and keeps the newest lines tha
 flood therefore displaces only the lines of the share that it belongs to.
 """
 
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -20,12 +19,10 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
 
     Return the last line of the input if the copy has gaps, or b"" if only its start is missing.
     """
-    sizes: Counter[_Share] = Counter()
-    for share, line in _classified(paths):
-        sizes[share] += len(line)
+    shares, sizes = _classify(_lines(paths))
     allowed = _fair_share(sizes.values(), bytes_max)
     has_gaps, line = False, b""
-    for share, line in _classified(paths):
+    for share, line in zip(shares, _lines(paths), strict=True):
         # A line without an identity marks the gaps of an earlier copy, or is damaged.
         if share[0] and sizes[share] <= allowed:
             target.write(line)
@@ -35,15 +32,25 @@ def copy_fairly(paths: Collection[Path], target: BinaryIO, bytes_max: int) -> by
     return line if has_gaps else b""
 
 
-def _classified(paths: Iterable[Path]) -> Iterator[tuple[_Share, bytes]]:
-    seen: set[int] = set()
+def _lines(paths: Iterable[Path]) -> Iterator[bytes]:
     for path in paths:
         with path.open("rb") as file:
-            for line in file:
-                content = line.partition(b'"by":"')[2]
-                is_noise = hash(content) in seen or b'"refused":' in content
-                seen.add(hash(content))
-                yield (content.partition(b'"')[0], is_noise), line
+            yield from file
+
+
+def _classify(lines: Iterable[bytes]) -> tuple[list[_Share], dict[_Share, int]]:
+    """Return the share of each line, and the total size of each share."""
+    seen: set[int] = set()
+    shares: list[_Share] = []
+    sizes: dict[_Share, int] = {}
+    known: dict[_Share, _Share] = {}  # Lines share these tuples, to save memory.
+    for line in lines:
+        content = line.partition(b'"by":"')[2]
+        share = content.partition(b'"')[0], hash(content) in seen or b'"refused":' in content
+        seen.add(hash(content))
+        shares.append(known.setdefault(share, share))
+        sizes[share] = sizes.get(share, 0) + len(line)
+    return shares, sizes
 
 
 def _fair_share(sizes: Collection[int], total: int) -> int:
