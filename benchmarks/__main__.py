@@ -1,5 +1,8 @@
 """Run the named benchmarks, or all of them: ``python -m benchmarks [NAME …]``.
 
+deployed  secured clusters compared with etcd and Consul: the first table of RESULTS.md
+          (has its own options; see ``python -m benchmarks deployed --help``)
+capacity  the CPU time and memory of an instance, a client, a watch and a check on a secured node
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
 failover  the write outage after the leader is killed, compared with etcd
@@ -36,6 +39,8 @@ import time
 from collections.abc import Collection
 
 NAMES = (
+    "deployed",
+    "capacity",
     "etcd",
     "cluster",
     "failover",
@@ -61,6 +66,8 @@ NAMES = (
 
 
 def main() -> int:
+    if sys.argv[1:2] == ["deployed"]:
+        return importlib.import_module("benchmarks.deployed").main(sys.argv[2:])
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,

@@ -9,6 +9,8 @@ The clients run this file as a script with the measured build, so they use only 
 
 import asyncio
 import contextlib
+import itertools
+import math
 import subprocess
 import sys
 import time
@@ -44,30 +46,41 @@ def speeds(python: str = sys.executable) -> dict[str, float]:
 
 def costs(python: str = sys.executable) -> dict[str, Cost]:
     """Return the cost of an idle client in each shape, for the build that ``python`` runs."""
+    return rounds(python, 1)[0]
+
+
+def rounds(python: str, count: int) -> list[dict[str, Cost]]:
+    """Start the clients of all shapes, and measure their cost in ``count`` consecutive periods."""
     from benchmarks import tls
     from benchmarks.servers import ours
 
-    found = {}
+    found: list[dict[str, Cost]] = []
     with (
         tls.secret_option() as secret,
         ours(*secret, *tls.HIGH_LIMITS, python=python) as node,
+        contextlib.ExitStack() as stack,
     ):
         connection_string = tls.enforce(node.native, secret)
         time.sleep(SETTLE_S)
         (empty_us,) = _us_per_s([node.process.pid], EMPTY_S)
+        pids, total = dict[str, list[int]](), 0
         for shape, (processes, each) in SHAPES.items():
-            with contextlib.ExitStack() as stack:
-                pids = [
-                    _start(stack, python, connection_string, number * each, each)
-                    for number in range(processes)
-                ]
-                time.sleep(SETTLE_S)
-                node_us, *clients_us = _us_per_s([node.process.pid, *pids], SECONDS)
-            count = processes * each
-            # A few clients vanish in the noise of the node's own timers, so the node's share always
-            # comes from the first shape.
-            share_us = next(iter(found.values())).node_us if found else (node_us - empty_us) / count
-            found[shape] = Cost(sum(clients_us) / count, share_us)
+            firsts = range(total, total + processes * each, each)
+            pids[shape] = [_start(stack, python, connection_string, n, each) for n in firsts]
+            total = firsts.stop
+        time.sleep(SETTLE_S)
+        everyone = [node.process.pid, *itertools.chain(*pids.values())]
+        for _ in range(count):
+            used_us = dict(zip(everyone, _us_per_s(everyone, SECONDS), strict=True))
+            share_us = (used_us[node.process.pid] - empty_us) / total
+            found.append(
+                {
+                    shape: Cost(
+                        sum(used_us[pid] for pid in pids[shape]) / math.prod(size), share_us
+                    )
+                    for shape, size in SHAPES.items()
+                }
+            )
     return found
 
 
@@ -92,14 +105,12 @@ def _start(stack: contextlib.ExitStack, python: str, address: str, first: int, c
 
 
 def _us_per_s(pids: list[int], seconds: float) -> list[float]:
-    before = [_processor_ns(pid) for pid in pids]
+    before = [processor_ns(pid) for pid in pids]
     time.sleep(seconds)
-    return [
-        (_processor_ns(pid) - ns) / seconds / 1000 for pid, ns in zip(pids, before, strict=True)
-    ]
+    return [(processor_ns(pid) - ns) / seconds / 1000 for pid, ns in zip(pids, before, strict=True)]
 
 
-def _processor_ns(pid: int) -> int:
+def processor_ns(pid: int) -> int:
     """Return the CPU time of a process's live threads. ``/proc/PID/stat`` counts only 10 ms."""
     threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return sum(int(thread.read_text().split()[0]) for thread in threads)

@@ -7,6 +7,8 @@
  * changes something. The program prints one line after the warm-up. At the end, it prints the
  * requests per second and their p99 latency in milliseconds.
  *
+ * If it is compiled with -DTLS, the program uses TLS. It does not verify the server's certificate.
+ *
  * In both protocols, a frame has a nine-byte header whose last four bytes are an id.
  */
 #define _GNU_SOURCE
@@ -20,6 +22,9 @@
 #include <sys/epoll.h>
 #include <time.h>
 #include <unistd.h>
+#ifdef TLS
+#include <openssl/ssl.h>
+#endif
 
 enum {
     HEAD = 9,
@@ -39,6 +44,7 @@ typedef struct {
 
 typedef struct {
     int socket;
+    void *tls;
     Request *requests;
     uint32_t count, sent, completed, filled;
     bool is_ready, has_data;
@@ -80,8 +86,29 @@ static uint32_t size_of(const uint8_t *frame) {
     return is_grpc ? HEAD + (ntohl(first) >> 8) : 4 + ntohl(first);
 }
 
+#ifdef TLS
+static void start_tls(Connection *to) {
+    static SSL_CTX *context;
+    if (!context)
+        context = SSL_CTX_new(TLS_client_method());
+    to->tls = SSL_new(context);
+    SSL_set_fd(to->tls, to->socket);
+    if (SSL_connect(to->tls) != 1)
+        errx(1, "the TLS handshake failed");
+    SSL_clear_mode(to->tls, SSL_MODE_AUTO_RETRY); /* Don't block after reading a session ticket. */
+}
+#define WRITE(to, bytes, size) SSL_write(to->tls, bytes, size)
+#define READ(from, bytes, size) SSL_read(from->tls, bytes, size)
+#define HAS_NO_DATA(from, got) (SSL_get_error(from->tls, got) == SSL_ERROR_WANT_READ)
+#else
+static void start_tls(Connection *to) {}
+#define WRITE(to, bytes, size) write(to->socket, bytes, size)
+#define READ(from, bytes, size) read(from->socket, bytes, size)
+#define HAS_NO_DATA(from, got) false
+#endif
+
 static void send_bytes(Connection *to, const void *bytes, size_t size) {
-    if (write(to->socket, bytes, size) != (ssize_t)size)
+    if (WRITE(to, bytes, size) != (ssize_t)size)
         err(1, "write");
 }
 
@@ -143,7 +170,9 @@ static void take_grpc(Connection *from, uint8_t *frame, uint32_t size) {
 }
 
 static void receive(Connection *from) {
-    ssize_t got = read(from->socket, from->input + from->filled, INPUT_BYTES - from->filled);
+    ssize_t got = READ(from, from->input + from->filled, INPUT_BYTES - from->filled);
+    if (got <= 0 && HAS_NO_DATA(from, got))
+        return;
     if (got <= 0)
         errx(1, "the server closed the connection");
     uint8_t *at = from->input, *end = at + from->filled + got;
@@ -163,6 +192,7 @@ static void open_connection(int poll, int port) {
     if (connect(to->socket, (struct sockaddr *)&address, sizeof address))
         err(1, "connect");
     setsockopt(to->socket, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
+    start_tls(to);
     epoll_ctl(poll, EPOLL_CTL_ADD, to->socket, &(struct epoll_event){EPOLLIN, {.ptr = to}});
     send_bytes(to, handshake.bytes, handshake.size);
 }

@@ -44,13 +44,15 @@ class Loaded(NamedTuple):
     """Operations per CPU second of the server process, or 0 if no process id was passed."""
 
 
-def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loaded:
-    """Register instances repeatedly, using one session per connection."""
+def registrations(
+    address: str, shape: Shape, seconds: int, pid: int = 0, token: str = ""
+) -> Loaded:
+    """Register instances repeatedly, using one session per connection. A token enables TLS."""
     tag = uuid.uuid4().hex[:8]
 
     def handshake(number: int) -> bytes:
         name = f"load-{tag}-{number}"
-        hello = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load", name)))
+        hello = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load", name, token)))
         attach = wire.AttachSession(name, 60_000, 60_000)
         return hello + encode_frame(wire.ATTACH, 0, wire.encode(attach))
 
@@ -58,7 +60,8 @@ def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loa
         commands = [Register(each, f"load-{tag}-{number}") for each in instances]
         return encode_frame(wire.WRITE, 0, wire.encode(commands))
 
-    return run("native", address, shape, seconds, requests_of(shape, handshake, request), pid)
+    requests = requests_of(shape, handshake, request)
+    return run("native", address, shape, seconds, requests, pid, has_tls=bool(token))
 
 
 def puts(address: str, shape: Shape, seconds: int) -> Loaded:
@@ -151,18 +154,32 @@ def requests_of(
 
 
 @cache
-def _built() -> "tempfile.TemporaryDirectory[str]":
+def _built(*, has_tls: bool) -> "tempfile.TemporaryDirectory[str]":
     folder = tempfile.TemporaryDirectory()
     source = Path(__file__).with_suffix(".c")
-    subprocess.run(["cc", "-O2", "-o", f"{folder.name}/load", source], check=True)
+    tls = ("-DTLS", "-lssl") if has_tls else ()
+    subprocess.run(["cc", "-O2", "-o", f"{folder.name}/load", source, *tls], check=True)
     return folder
 
 
 def run(
-    protocol: str, address: str, shape: Shape, seconds: int, requests: bytes, pid: int = 0
+    protocol: str,
+    address: str,
+    shape: Shape,
+    seconds: int,
+    requests: bytes,
+    pid: int = 0,
+    *,
+    has_tls: bool = False,
 ) -> Loaded:
     port = address.rpartition(":")[2]
-    command = [f"{_built().name}/load", protocol, port, str(seconds), str(shape.window)]
+    command = [
+        f"{_built(has_tls=has_tls).name}/load",
+        protocol,
+        port,
+        str(seconds),
+        str(shape.window),
+    ]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None
         assert process.stdout is not None

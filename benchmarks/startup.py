@@ -111,7 +111,7 @@ def deployment(build: Build) -> Iterator[dict[str, str]]:
         }
 
 
-def first_calls(build: Build) -> dict[str, Cost]:
+def first_calls(build: Build, count: int = RUNS) -> dict[str, Cost]:
     """Return the cost of the first call for each of ``CLIENTS``.
 
     The build's environment must contain ``LIBRARIES``. See ``install_libraries``.
@@ -121,7 +121,7 @@ def first_calls(build: Build) -> dict[str, Cost]:
         for name, (prepare, call) in CLIENTS.items():
             program = _PROGRAM.format(prepare=prepare, call=call)
             build.run("-c", program, **environment)  # Compile the modules.
-            runs = [json.loads(build.run("-c", program, **environment)) for _ in range(RUNS)]
+            runs = [json.loads(build.run("-c", program, **environment)) for _ in range(count)]
             costs[name] = Cost(*map(statistics.median, zip(*runs, strict=True)))
     return costs
 
