@@ -30,6 +30,8 @@ LEAK_MIN = ROUNDS // 2
 SHARED = type | ModuleType | asyncio.AbstractEventLoop | logging.Logger
 """Objects through which the search would reach the test runner."""
 BOUNDED = {
+    "BackgroundTests._latest",
+    "BackgroundTests._queue",
     "ConsensusTrace.writes",
     "Consumers._emptied",
     "History._latest_services",

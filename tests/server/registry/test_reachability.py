@@ -2,6 +2,9 @@
 
 import asyncio
 
+import pytest
+from tests.integrations.replicas import until
+
 from waypost._server.registry.operations.reachability import (
     QUEUED_MAX,
     TESTS_PER_S_MAX,
@@ -34,3 +37,19 @@ async def test_addresses_are_skipped_while_the_queue_is_full() -> None:
     tests.close()
 
     assert len(queued) == QUEUED_MAX
+
+
+async def test_oldest_unreported_failure_is_dropped_at_the_limit(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("waypost._server.registry.operations.reachability._RETAINED_MAX", 1)
+    caplog.set_level("INFO", "waypost.server")
+    tests = BackgroundTests(Reachability(Dialer()))
+
+    for name in ("old", "new"):
+        tests.add(Instance("web", name, "127.0.0.1", 1), str)
+        await until(lambda name=name: f"web/{name} failed" in caplog.text)
+    tests.close()
+
+    assert tests.take_warnings("web", "old") == ()
+    assert tests.take_warnings("web", "new")
