@@ -463,7 +463,11 @@ class NativeConnection(asyncio.Protocol):
         transport = self.transport
         if transport is None or not self._is_open:
             return
-        if not (self.is_tls or self._is_pipelining or self._outbox):
+        # With TLS, only the response to the last pending write is unlikely to share its record.
+        is_alone = not self.is_tls or (
+            kind == wire.OUTCOMES and not self._writes_in_flight and len(body) < _RECORD_BYTES
+        )
+        if is_alone and not (self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
             if self.is_slow:
                 self._count_unread()
