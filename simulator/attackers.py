@@ -26,7 +26,6 @@ from waypost._protocol.commands import (
     Deregister,
     Detach,
     OperatorValues,
-    Origin,
     Outcome,
     Override,
     PutIdentity,
@@ -65,6 +64,16 @@ _OWNER, _THIEF, _REVOKED = _NAMES = ("owner", "thief", "revoked")
 """Each name serves as an identity, its token and the only service that it may register."""
 _SESSION: Final = session_of(_OWNER, "known")
 _INVITE: Final = b"known"
+
+
+class _Unawaited:
+    """The owner of the writes whose results do not matter."""
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        """Ignore the outcomes."""
+
+    def failed(self, request_id: int, error: WaypostError) -> None:
+        """Ignore the failure."""
 
 
 class Attackers:
@@ -117,7 +126,7 @@ class Attackers:
         if not process.catalog.trust.is_secured:
             allow = [PutIdentity(n, Grants(register=(n,)), sha256_of(n)) for n in _NAMES]
             first: list[Command] = [Secure(_FINGERPRINT), PutInvite(_INVITE, "", 60_000), *allow]
-            admin.offer(first, self, 0, Origin("admin", 1))
+            admin.offer(first, _Unawaited(), 1, "admin")
             return
         match choice(("owner", "replay", "steal", "forestall", "revoked", "invite")):
             case "owner" | "replay" as kind:
@@ -146,7 +155,7 @@ class Attackers:
     def _offer(self, process: Process, name: str, commands: list[Command], seq: int) -> None:
         principal = Principal(process, sha256_of(name))
         principal.require(commands)
-        principal.offer(commands, self, seq if name == _OWNER else 0, Origin("known", seq))
+        principal.offer(commands, self if name == _OWNER else _Unawaited(), seq, "known")
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         if request_id and not isinstance(outcomes[-1], Refused):
