@@ -68,10 +68,14 @@ BODIES: dict[int, object] = {
     wire.ACCESS: wire.AccessRequest("list"),
     wire.AUDIT: 1_000,
     wire.SIGHTINGS: 1_000,
+    wire.AGENT_REPORT: wire.AgentReport("orders", "127.1.0.1"),
+    wire.AGENT_DNS: wire.AgentQuery("orders", b"", False),
 }
+# A tunnel is opened instead of HELLO, so it cannot be requested on an established connection.
+RESTRICTED = [k for k in REQUESTS if ANYTHING not in REQUESTS[k] and k != wire.AGENT_TUNNEL]
 
 
-@pytest.mark.parametrize("kind", [kind for kind in REQUESTS if ANYTHING not in REQUESTS[kind]])
+@pytest.mark.parametrize("kind", RESTRICTED)
 async def test_the_token_of_one_service_is_refused_for_another(world: World, kind: int) -> None:
     admin = await administer(world)
     orders = await admin.allow("orders")
