@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import ssl
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -14,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from waypost._client.connection import ClientOrigin, open_connection
+from waypost._client.node_tls import connect_to_node
 from waypost._protocol import certificates
 from waypost._protocol.certificates import node_certificate, registry_key
 from waypost._protocol.connection_string import parse_connection_string
@@ -220,3 +222,40 @@ async def test_broken_cryptography_package_is_reported(monkeypatch: pytest.Monke
 
     with pytest.raises(Unavailable, match="Reinstall the cryptography package"):
         await connect(1)
+
+
+@contextlib.asynccontextmanager
+async def _tls_pair(
+    directory: Path,
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Yield what a client receives, and the writer of the node that it has connected to."""
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    tls = shows(directory, node_certificate("a", KEY, REGISTRY))
+    async with await asyncio.start_server(
+        lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", 0, ssl=tls
+    ) as server:
+        reader, port = asyncio.StreamReader(limit=1 << 24), server.sockets[0].getsockname()[1]
+        protocol = asyncio.StreamReaderProtocol(reader)
+        await connect_to_node(protocol, ["127.0.0.1"], port, FINGERPRINT)
+        writer = await accepted.get()
+        try:
+            yield reader, writer
+        finally:
+            writer.transport.abort()
+
+
+async def test_all_records_arrive_before_the_close(tmp_path: Path) -> None:
+    data = os.urandom(1_000_001)
+    async with _tls_pair(tmp_path) as (reader, writer):
+        writer.write(data)
+        writer.close()
+
+        assert await reader.read() == data
+
+
+async def test_forged_record_closes_the_connection(tmp_path: Path) -> None:
+    async with _tls_pair(tmp_path) as (reader, writer):
+        os.write(writer.get_extra_info("socket").fileno(), b"\x17\x03\x03\x00\x20" + bytes(32))
+
+        with pytest.raises(ssl.SSLError):
+            await reader.read()

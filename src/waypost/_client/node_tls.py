@@ -8,16 +8,10 @@ import asyncio
 import ssl
 from collections.abc import Sequence
 from functools import cache
-from typing import Final
 
 from waypost._client.host_names import connect_to_any
+from waypost._client.tls_transport import TlsTransport
 from waypost.errors import Unavailable
-
-_GOODBYE_S: Final = 1.0
-"""The timeout for the TLS shutdown handshake.
-
-With asyncio's default of 30 s, closing the client could take too long.
-"""
 
 
 class WrongRegistry(Unavailable):
@@ -31,8 +25,7 @@ async def connect_to_node(
 
     Raises:
         OSError: The connection failed.
-        Unavailable: TLS or the verification failed. The connection may still be open, and the
-            caller must close it.
+        Unavailable: TLS or the verification failed.
     """
     if not fingerprint:
         await connect_to_any(protocol, addresses, port)
@@ -45,15 +38,15 @@ async def connect_to_node(
             f"Cannot verify the node's certificate ({error}). Reinstall the cryptography package."
         ) from error
 
+    tls = TlsTransport(_context(), fingerprint)  # Send the expected fingerprint through SNI.
     try:
-        transport = await connect_to_any(
-            protocol,
-            addresses,
-            port,
-            ssl=_context(),
-            server_hostname=fingerprint,  # Send the expected fingerprint through SNI.
-            ssl_shutdown_timeout=_GOODBYE_S,
-        )
+        tcp = await connect_to_any(tls, addresses, port)
+    except BaseException:
+        tls.handshake.cancel()
+        raise
+    try:
+        check_node(await tls.handshake, fingerprint)
+        tls.start(protocol)
     except (ssl.SSLError, ConnectionResetError) as error:
         why = getattr(error, "reason", "") or str(error) or "connection closed"
         raise Unavailable(
@@ -61,11 +54,11 @@ async def connect_to_node(
             "Check that the address belongs to this registry and that the node has a cluster "
             "secret."
         ) from error
-    shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    try:
-        check_node(shown, fingerprint)
-    except Unavailable as error:
-        raise WrongRegistry(error.message) from None
+    except BaseException as error:
+        tcp.abort()
+        if isinstance(error, Unavailable):
+            raise WrongRegistry(error.message) from None
+        raise
 
 
 @cache
