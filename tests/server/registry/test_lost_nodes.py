@@ -4,7 +4,7 @@ from waypost._protocol.commands import Command, Expire
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.eviction_pause import EvictionPause
-from waypost._server.registry.sessions.lost_nodes import LOOK_NS, LostNodes, NodeSessions
+from waypost._server.registry.sessions.lost_nodes import LOOK_NS, MOVED_MIN, LostNodes, NodeSessions
 
 S = 1_000_000_000
 
@@ -17,7 +17,10 @@ class World:
         self.sessions: dict[str, list[Session]] = {}
         self.proposed: list[Command] = []
         owners = NodeSessions(
-            lambda: list(self.sessions), self.of, lambda name: self.last_contact.get(name, 0)
+            lambda: list(self.sessions),
+            self.of,
+            lambda name: len(self.sessions[name]),
+            lambda name: self.last_contact.get(name, 0),
         )
         self.absences = LostNodes("a", owners, self.proposed.append, EvictionPause(Catalog, int))
 
@@ -101,3 +104,32 @@ def test_uncommitted_expiry_is_proposed_again() -> None:
 
     assert len(world.expired) > 1
     assert set(world.expired) == {("s", 1)}
+
+
+def test_leases_stop_while_many_clients_move_to_other_nodes() -> None:
+    world = World()
+    for number in range(30 * MOVED_MIN + 1):
+        world.attach(f"s-{number}", "b", 10_000)
+    world.absences.begin(0)
+
+    for second in range(30):
+        world.look(second, second + 0.9)
+        del world.sessions["b"][-MOVED_MIN:]
+    world.look(30, 41)
+    assert world.expired == []
+    world.look(41, 43)
+    assert world.expired == [("s-0", 1)]
+
+
+def test_expired_sessions_do_not_count_as_moved() -> None:
+    world = World()
+    world.attach("long", "b", 3_000)
+    for number in range(2 * MOVED_MIN):
+        world.attach(f"s-{number}", "b", 1_000)
+    world.absences.begin(0)
+
+    world.look(0, 1)
+    del world.sessions["b"][1:]
+    world.look(1.25, 3)
+
+    assert ("long", 1) in world.expired

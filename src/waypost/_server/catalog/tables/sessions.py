@@ -128,6 +128,10 @@ class SessionTable:
         """The nodes that currently have sessions or had them in the past."""
         return list(self._by_node)
 
+    def count_of_node(self, node: str) -> int:
+        """Return the number of sessions that are attached to a node."""
+        return sum(map(len, self._by_node.get(node, ())))
+
     def of_node(self, node: str) -> Iterator[Session]:
         """Yield the sessions that are attached to a node.
 

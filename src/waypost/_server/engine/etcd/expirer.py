@@ -56,7 +56,9 @@ class Expirer:
         self.snapshot_failure = ""
         """The reason why this node's latest snapshot failed, or "" if it succeeded."""
         self._retry_at_ns = 0
-        owners = NodeSessions(self._owner_names, node.sessions_of, self._last_contact_ns)
+        owners = NodeSessions(
+            self._owner_names, node.sessions_of, self._count_of, self._last_contact_ns
+        )
         self._due: list[Command] = []
         self._lost_nodes = LostNodes(node.name, owners, self._due.append, node.eviction_pause)
 
@@ -95,6 +97,9 @@ class Expirer:
             part = encode_part(due[start : start + _EXPIRES_PER_BATCH])
             payload = encode_batch(self._node.catalog.now_ms, [part])
             self._log.append(payload, 0, guard=guard)
+
+    def _count_of(self, name: str) -> int:
+        return self._node.catalog.sessions.count_of_node(name)
 
     def _owner_names(self) -> set[str]:
         return {session.node for session in self._node.catalog.sessions}

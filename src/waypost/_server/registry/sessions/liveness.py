@@ -93,7 +93,9 @@ class Liveness:
         self._node = node
         self.expired = 0
         """The number of sessions that this node has expired."""
-        owners = NodeSessions(self._owner_names, self._sessions_of, node.last_contact_ns)
+        owners = NodeSessions(
+            self._owner_names, self._sessions_of, self._count_of, node.last_contact_ns
+        )
         self._lost_nodes = LostNodes(node.name, owners, self._propose, self.pause)
         self._was_cut_off = False
         self._moved_ns = node.now_ns() + STARTING_NS
@@ -177,6 +179,9 @@ class Liveness:
         if now_ns - self._moved_ns >= MOVE_NS:
             self._moved_ns = now_ns
             self._node.move_clients()
+
+    def _count_of(self, name: str) -> int:
+        return self._node.catalog.sessions.count_of_node(name)
 
     def _owner_names(self) -> list[str]:
         return self._node.catalog.sessions.nodes

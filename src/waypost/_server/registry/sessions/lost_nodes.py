@@ -6,8 +6,9 @@ a full lease, counted from the last contact with the node or from the leader's e
 is later. A live client reconnects to another node in that time, and the leader's ``Expire`` command
 then has no effect. The sessions count as silent, so ``eviction_pause`` can postpone their end.
 
-Time during which the leader was stalled is not counted. A leader without a quorum cannot commit any
-expirations.
+Time during which the leader was stalled is not counted. Neither is the time during which many of
+the node's clients are arriving at other nodes, because the rest are probably waiting for their TLS
+handshakes. A leader without a quorum cannot commit any expirations.
 """
 
 import heapq
@@ -37,6 +38,14 @@ SILENT_NS: Final = 500_000_000
 
 The value equals the shortest possible lease, so no session can expire earlier.
 """
+MOVED_MIN: Final = 50
+"""The number of sessions that must leave an unreachable node to stop its leases for ``MOVING_NS``.
+
+Fewer clients do not have to wait for each other. Every stop uses up this many sessions, so the
+delay is bounded.
+"""
+MOVING_NS: Final = 3_000_000_000
+"""How long the leases stop. A client whose handshake has timed out retries within this time."""
 
 
 class NodeSessions:
@@ -46,10 +55,12 @@ class NodeSessions:
         self,
         names: Callable[[], Iterable[str]],
         sessions_of: Callable[[str], Iterable[Session]],
+        count_of: Callable[[str], int],
         last_contact_ns: Callable[[str], int],
     ) -> None:
         self.names = names
         self.sessions_of = sessions_of
+        self.count_of = count_of
         self.last_contact_ns = last_contact_ns
 
 
@@ -70,6 +81,24 @@ class _Lost:
         return bool(self.due) and self.due[0][0] <= silent_ms
 
 
+class _Migration:
+    """Measures the time during which the sessions of an unreachable node move to other nodes."""
+
+    __slots__ = ("_looked_ns", "_until_ns", "expected", "took_ns")
+
+    def __init__(self, count: int, now_ns: int) -> None:
+        self.expected = count
+        """The number of sessions that the node would have if none had moved since the last stop."""
+        self.took_ns = 0
+        self._looked_ns = self._until_ns = now_ns
+
+    def look(self, count: int, now_ns: int) -> None:
+        self.took_ns += max(0, min(now_ns, self._until_ns) - self._looked_ns)
+        self._looked_ns = now_ns
+        if self.expected - count >= MOVED_MIN:
+            self.expected, self._until_ns = count, now_ns + MOVING_NS
+
+
 class LostNodes:
     """Expires the sessions of unreachable nodes while this node is the leader."""
 
@@ -87,11 +116,13 @@ class LostNodes:
         self._since_ns = 0
         self._looked_ns = 0
         self._lost: dict[str, _Lost] = {}
+        self._migrations: dict[str, _Migration] = {}
 
     def begin(self, now_ns: int) -> None:
         """Restart all timeouts, as if every node had just sent a message."""
         self._since_ns = now_ns
         self._lost.clear()
+        self._migrations.clear()
 
     def stalled(self, for_ns: int) -> None:
         """Extend all timeouts by the time for which the event loop was blocked."""
@@ -109,8 +140,12 @@ class LostNodes:
             last_contact_ns = max(self._owners.last_contact_ns(name), self._since_ns)
             if now_ns - last_contact_ns < SILENT_NS:
                 self._lost.pop(name, None)
-            else:
-                self._expire(name, last_contact_ns, now_ns)
+                self._migrations.pop(name, None)
+                continue
+            count = self._owners.count_of(name)
+            migration = self._migrations.setdefault(name, _Migration(count, now_ns))
+            migration.look(count, now_ns)
+            self._expire(name, last_contact_ns + migration.took_ns, now_ns)
 
     def _expire(self, name: str, last_contact_ns: int, now_ns: int) -> None:
         lost = self._lost.get(name)
@@ -130,3 +165,4 @@ class LostNodes:
             elif not self._pause.keeps(session):
                 why = f"lease expired: node {name} was unreachable for {silent_ms / 1000:.1f} s"
                 self._propose(Expire(session, attachment, why))
+                self._migrations[name].expected -= 1
