@@ -50,7 +50,7 @@ def main() -> None:
             stack.callback(cluster.processes[name].kill)
         wait_for(lambda: takes_writes(cluster), "a leader")
         line = enforce(cluster.native("a"), secret)
-        admin = _waypost("allow", "ann", "--admin", *secret, "--server", line)
+        admin = run_waypost("allow", "ann", "--admin", *secret, "--server", line)
         for _ in range(PROCESSES):
             clients = subprocess.Popen([PYTHON, "-m", "benchmarks.tls", line])
             stack.callback(clients.wait)
@@ -61,17 +61,17 @@ def main() -> None:
 @contextlib.contextmanager
 def secret_option() -> Iterator[tuple[str, str]]:
     with tempfile.NamedTemporaryFile("w", buffering=1) as file:
-        print(_waypost("cluster", "secret"), file=file)
+        print(run_waypost("cluster", "secret"), file=file)
         yield "--secret-file", file.name
 
 
 def enforce(address: str, secret: Sequence[str]) -> str:
     """Enforce authentication on a registry, and return a connection string for a service."""
-    _waypost("secure", "--enforce", *secret, "--server", address)
-    return _waypost("allow", "bench", "--register", "bench*", *secret, "--server", address)
+    run_waypost("secure", "--enforce", *secret, "--server", address)
+    return run_waypost("allow", "bench", "--register", "bench*", *secret, "--server", address)
 
 
-def _waypost(*arguments: str) -> str:
+def run_waypost(*arguments: str) -> str:
     return subprocess.check_output([PYTHON, "-m", "waypost", *arguments], text=True).strip()
 
 
@@ -133,7 +133,7 @@ async def _stress(cluster: OurCluster, admin: str, directory: Path) -> None:
 
 
 async def _revocation_ms(admin: str) -> float:
-    registry = parse_connection_string(_waypost("allow", "gone", "--server", admin))
+    registry = parse_connection_string(run_waypost("allow", "gone", "--server", admin))
     opened = [await open_connection(each, 5, ClientOrigin(registry)) for each in registry.addresses]
     began = time.monotonic()
     await request_access(admin, wire.AccessRequest("revoke", "gone"))
