@@ -1,7 +1,8 @@
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, scripted
@@ -9,6 +10,7 @@ from tests.client.scripted import Peer, ScriptedNode, scripted
 from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
+from waypost._protocol.frames import encode_frame
 from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
 
 
@@ -294,3 +296,106 @@ async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
 
         assert wire.decode_text(await task) == "last"
         assert await connection.closed == "switched to another node"
+
+
+class Clocked:
+    """A connection without a socket, on an event loop whose clock the test moves."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, lease_ms: int = 10_000) -> None:
+        self.now = 0.0
+        self.pinged_at: list[float] = []
+        self.silent_at: list[float] = []
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now)
+        self.transport = Mock(write=self._write)
+        self.connection = connection = Connection(Address("node", 1), ClientOrigin())
+        connection.connection_made(self.transport)
+        connection.welcome = wire.Welcome(1, "n", "c", 1, wire.PING_MS, wire.DEADLINE_MS)
+        connection.on_silent = lambda: self.silent_at.append(self.now)
+        connection.lease_ms = lease_ms
+        connection.keep_alive()
+
+    def _write(self, data: bytes) -> None:
+        if data == encode_frame(wire.PING, 0):
+            self.pinged_at.append(self.now)
+
+    async def run_until(self, end: float) -> None:
+        while self.now < end:
+            self.now += 0.25
+            for _ in range(3):
+                await asyncio.sleep(0)
+
+
+@pytest.fixture
+def clocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Clocked]]:
+    made: list[Clocked] = []
+
+    def make(**options: int) -> Clocked:
+        made.append(Clocked(monkeypatch, **options))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.connection.connection_lost(None)
+
+
+async def test_idle_connection_has_no_timer_or_ping_while_the_node_pings(
+    clocked: Callable[..., Clocked], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = clocked()
+    monkeypatch.setattr(link.connection, "_look", look := Mock())
+
+    for end in range(3, 30, 3):
+        await link.run_until(end)
+        link.connection.data_received(encode_frame(wire.PING, 0))
+
+    assert (look.call_count, link.pinged_at) == (0, [])
+
+
+@pytest.mark.parametrize(
+    ("lease_ms", "delay_s"), [(0, 2.5), (10_000, 2.5), (9_999, 0), (500, 0)], ids=str
+)
+async def test_hung_node_is_detected_within_half_a_default_lease_and_sooner_with_a_short_one(
+    clocked: Callable[..., Clocked], lease_ms: int, delay_s: float
+) -> None:
+    link = clocked(lease_ms=lease_ms)
+
+    await link.run_until(4.75 + delay_s)
+    assert (link.pinged_at[0], link.silent_at[0]) == (1 + delay_s, 2 + delay_s)
+    link.transport.abort.assert_not_called()
+    await link.run_until(5 + delay_s)
+    link.transport.abort.assert_called_once()
+
+
+async def test_request_on_an_idle_connection_detects_a_hung_node_in_two_seconds(
+    clocked: Callable[..., Clocked],
+) -> None:
+    link = clocked()
+    await link.run_until(0.5)
+
+    link.connection.send_write(7, b"")
+    await link.run_until(3)
+
+    assert link.silent_at[0] == 2.5
+
+
+async def test_connection_is_not_idle_while_a_response_is_outstanding(
+    clocked: Callable[..., Clocked],
+) -> None:
+    link = clocked()
+    link.connection.send_write(7, b"")
+    await link.run_until(1)
+
+    link.connection.data_received(encode_frame(wire.PONG, 0))
+    await link.run_until(4)
+
+    assert link.silent_at[0] == 3
+
+
+async def test_client_that_only_receives_still_pings(clocked: Callable[..., Clocked]) -> None:
+    link = clocked()
+
+    for end in range(1, 5):
+        await link.run_until(end)
+        link.connection.data_received(encode_frame(wire.WEIGHTS, 1))
+
+    assert link.pinged_at[0] == 3.5

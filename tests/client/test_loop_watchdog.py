@@ -2,9 +2,17 @@
 
 import asyncio
 
+import pytest
+
+from waypost._client import loop_watchdog
 from waypost._client.loop_watchdog import LoopWatchdog
 
 PING_INTERVAL_S = 0.001
+
+
+@pytest.fixture(autouse=True)
+def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop_watchdog, "PING_INTERVAL_S", PING_INTERVAL_S)
 
 
 async def _turned() -> None:
@@ -20,7 +28,6 @@ def test_a_loop_that_does_not_answer_stands_still_until_it_turns_again() -> None
             program,
             on_change=received.put_nowait,
             on_closed=lambda: None,
-            ping_interval_s=PING_INTERVAL_S,
         )
         assert await received.get() is True
 
@@ -39,7 +46,6 @@ async def test_a_loop_that_turns_is_never_said_to_stand_still() -> None:
         asyncio.get_running_loop(),
         on_change=received.append,
         on_closed=lambda: None,
-        ping_interval_s=PING_INTERVAL_S,
     )
     for _ in range(200):
         await asyncio.sleep(PING_INTERVAL_S)
@@ -54,7 +60,6 @@ async def test_a_loop_that_was_closed_is_told_once() -> None:
         program,
         on_change=lambda _: None,
         on_closed=lambda: closed.put_nowait("closed"),
-        ping_interval_s=PING_INTERVAL_S,
     )
     program.close()
     assert await closed.get() == "closed"

@@ -7,9 +7,13 @@ Every request completes, either with a response or with ``Unavailable`` when the
 Writes can outlive a connection, and ``write_sender`` retries them. ``request`` allows at most
 ``UNDER_WAY_MAX`` requests in flight.
 
-Each side sends a frame at least every ``ping_ms`` and closes the connection after ``deadline_ms``
-of silence, which detects half-open connections. ``on_silent`` is called well before the deadline,
-so that the client can try another node.
+The client pings the node after ``ping_ms`` of silence and closes the connection after
+``deadline_ms``, which detects half-open connections. ``on_silent`` is called well before the
+deadline, so that the client can try another node.
+
+A connection that expects no response is idle. It only responds to the node's pings, and each of
+them postpones its timer, so the process wakes up once per ping. Silence then counts only after
+``IDLE_PINGS``, or from the next request.
 """
 
 import asyncio
@@ -54,6 +58,16 @@ SILENT_PINGS: Final = 2
 
 The client sends a ping after one idle interval, and then allows one more interval for the response.
 """
+IDLE_PINGS: Final = 2.5
+"""The number of ping intervals for which an idle connection does not count silence.
+
+One interval later, the client sends its own ping. By then, the node's ping is overdue.
+"""
+IDLE_LEASE_DEADLINES: Final = 2
+"""The shortest lease, as a multiple of ``deadline_ms``, with which a connection can become idle.
+
+A shorter lease could expire before an idle client has detected a failure and reconnected.
+"""
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""
 TLS_PATIENCE: Final = 3
@@ -74,6 +88,7 @@ _HTTP_PORT: Final = (
 )
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
+_ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 
 FrameHandler = Callable[[int, int, bytes], None]
 """A callback for watch events, which receives the frame kind, the watch id and the body."""
@@ -128,8 +143,16 @@ class Connection(asyncio.Protocol):
         """A future that resolves to the close reason when the connection closes."""
         self.opened_at = self.last_contact_at = self._last_sent_at = loop.time()
         """Timestamps on the event loop's clock, in seconds."""
-        self._missed_s = 0.0
-        """The total time for which this process has been stalled since the node last sent data."""
+        self.lease_ms = 0
+        """The lease of the session that this connection keeps alive, or 0 if there is none."""
+        self._silent_since = self.opened_at
+        """The time of the last contact, plus the time for which the node could not be heard.
+
+        That is the time for which this process was stalled, or did not expect data.
+        """
+        self._idle_s = 0.0
+        """The time for which silence does not count. It is 0 unless the connection is idle."""
+        self._expects_data = False
         self._look_at = 0.0
         """The scheduled time of the next liveness check."""
         self._silent_pings = SILENT_PINGS
@@ -182,6 +205,10 @@ class Connection(asyncio.Protocol):
         if self.is_open:
             self._outbox.append(encode_frame(kind, frame_id, body))
             self._flush_soon()
+            if kind not in _ACKNOWLEDGMENTS:
+                self._expects_data = True
+                if self._idle_s:
+                    self._end_idleness()
 
     # State and closing
 
@@ -197,7 +224,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def _silent_s(self) -> float:
-        return self._loop.time() - self.last_contact_at - self._missed_s
+        return self._loop.time() - self._silent_since - self._idle_s
 
     def was_only_slow(self) -> None:
         """Double the time after which this node is considered unresponsive.
@@ -253,8 +280,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process every complete frame."""
-        self.last_contact_at = self._loop.time()
-        self._missed_s = 0.0
+        self.last_contact_at = self._silent_since = self._loop.time()
+        self._expects_data = False
         try:
             for frame in self._reader.feed(data):
                 self._take(*frame)
@@ -297,7 +324,9 @@ class Connection(asyncio.Protocol):
             self.on_written(self, kind, frame_id, body)
             self._close_if_retired()
         elif kind == wire.PING:
-            self.send_frame(wire.PONG, frame_id, body)
+            # Respond in this iteration, because another one would cost as much as the ping.
+            self._outbox.append(encode_frame(wire.PONG, frame_id, body))
+            self._flush()
         elif kind == wire.GOING:
             self.is_going_away = True
             self.redirect_address = wire.decode_text(body) if body else ""
@@ -338,15 +367,17 @@ class Connection(asyncio.Protocol):
 
     def _flush(self) -> None:
         self._is_flush_due = False
-        if self._outbox and self._transport is not None:
+        if self._outbox and self._transport is not None and not self._why:
             self._last_sent_at = self._loop.time()
             self._transport.write(b"".join(self._outbox))
+            if self._idle_s:
+                self._look_later()
         self._outbox.clear()
 
     # Liveness
 
     def keep_alive(self) -> None:
-        """Start sending pings at the interval that the node specified in the handshake."""
+        """Start checking the node, at the intervals that it specified in the handshake."""
         self._look_at = self._loop.time()
         self._look()
 
@@ -355,17 +386,39 @@ class Connection(asyncio.Protocol):
         now = self._loop.time()
         # If this timer fired late, the process was stalled and may not have read the node's data
         # yet. Don't count that delay against the node.
-        self._missed_s += now - self._look_at
+        self._silent_since += now - self._look_at
         silent_s = self._silent_s
         if silent_s >= self.welcome.deadline_ms / 1000:
-            self.abort(f"no data received for {silent_s:.1f} s")
+            self.abort(f"no data received for {now - self.last_contact_at:.1f} s")
             return
         if self.is_silent:
             self.on_silent()
-        if silent_s >= ping_s or now - self._last_sent_at >= ping_s:
+        is_busy = self._expects_data or self._pending or self._written
+        if not is_busy and not 0 < self.lease_ms < IDLE_LEASE_DEADLINES * self.welcome.deadline_ms:
+            self._idle_s = IDLE_PINGS * ping_s
+        if now >= self._ping_at:
             self.send_frame(wire.PING, 0)
-        self._look_at = now + ping_s / 2
+        self._look_later()
+
+    @property
+    def _ping_at(self) -> float:
+        """The time at which one direction of the connection will have been silent for too long."""
+        quiet_since = min(self.last_contact_at, self._last_sent_at)
+        return quiet_since + self._idle_s + self.welcome.ping_ms / 1000
+
+    def _look_later(self) -> None:
+        if self._watchman is not None:
+            self._watchman.cancel()
+        soon = self._loop.time() + self.welcome.ping_ms / 2000
+        self._look_at = self._ping_at if self._idle_s else soon
         self._watchman = self._loop.call_at(self._look_at, self._look)
+
+    def _end_idleness(self) -> None:
+        now = self._loop.time()
+        stalled_s = max(0.0, now - self._look_at)
+        self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)
+        self._idle_s = 0.0
+        self._look_later()
 
     # Helpers for closing
 

@@ -10,15 +10,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-PING_INTERVAL_S: Final = 1.0
+PING_INTERVAL_S: Final = 5.0
 """How often the watchdog pings the application's event loop.
 
-One callback per second adds negligible overhead.
+Each ping wakes two threads, which costs an idle process as much as its connection does.
 """
-MISSED_PINGS_MAX: Final = 60
+MISSED_PINGS_MAX: Final = 12
 """The number of ping intervals without a response after which the loop is considered blocked.
 
-Sixty intervals add up to one minute, which is long enough to avoid false alarms when the loop is
+Twelve intervals add up to one minute, which is long enough to avoid false alarms when the loop is
 merely busy.
 """
 
@@ -32,7 +32,6 @@ class LoopWatchdog:
         *,
         on_change: Callable[[bool], None],
         on_closed: Callable[[], None],
-        ping_interval_s: float = PING_INTERVAL_S,
     ) -> None:
         """Start the watchdog on the running loop, which also runs both callbacks.
 
@@ -42,33 +41,38 @@ class LoopWatchdog:
         self._watched = watched
         self._on_change = on_change
         self._on_closed = on_closed
-        self._ping_interval_s = ping_interval_s
         self._missed_pings = 0
+        self._has_responded = True
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(ping_interval_s, self._ping)
+        self._timer = self._loop.call_later(PING_INTERVAL_S, self._ping)
 
     def stop(self) -> None:
         self._timer.cancel()
 
     def _ping(self) -> None:
-        self._timer = self._loop.call_later(self._ping_interval_s, self._ping)
+        self._timer = self._loop.call_later(PING_INTERVAL_S, self._ping)
         if self._watched.is_closed():
             self.stop()
             self._on_closed()
             return
-        self._missed_pings += 1
-        if self._missed_pings == 1:
+        if self._has_responded:
+            self._on_pong()
+            self._has_responded = False
             with suppress(RuntimeError):  # The loop may have just been closed.
                 self._watched.call_soon_threadsafe(self._respond)
-        elif self._missed_pings == MISSED_PINGS_MAX + 1:
+            return
+        self._missed_pings += 1
+        if self._missed_pings == MISSED_PINGS_MAX:
             self._on_change(True)
 
     def _respond(self) -> None:
         """Acknowledge a ping. This method runs on the application's event loop."""
-        with suppress(RuntimeError):  # The client thread may have exited.
-            self._loop.call_soon_threadsafe(self._on_pong)
+        self._has_responded = True
+        if self._missed_pings >= MISSED_PINGS_MAX:  # A recovery must not wait for the next ping.
+            with suppress(RuntimeError):  # The client thread may have exited.
+                self._loop.call_soon_threadsafe(self._on_pong)
 
     def _on_pong(self) -> None:
-        if self._missed_pings > MISSED_PINGS_MAX:
+        if self._missed_pings >= MISSED_PINGS_MAX:
             self._on_change(False)
         self._missed_pings = 0

@@ -327,6 +327,7 @@ class ClientSession:
     async def _attach(self, connection: Connection) -> None:
         assert self._lease_ms is not None
         lease_ms = self._lease_ms
+        connection.lease_ms = lease_ms[0]
         body = wire.encode(wire.AttachSession(self._session_id, *lease_ms))
         try:
             attached = wire.decode_attached(await connection.request(wire.ATTACH, body))

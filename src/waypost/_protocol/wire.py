@@ -151,7 +151,7 @@ EXPIRED_MS: Final = 600_000
 The time lets an operator repair the network, but limits how long a reused address goes unnoticed.
 """
 PING_MS: Final = 1_000
-"""The keep-alive interval. A client sends a ping if it has sent nothing else for this long."""
+"""The keep-alive interval. A client that expects a response pings after this much silence."""
 DEADLINE_MS: Final = 5_000
 """How long either side waits for a frame before disconnecting.
 
@@ -189,7 +189,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The cluster id. Revision numbers from different clusters cannot be compared."""
     revision: Revision
     ping_ms: int
-    """The longest time that either side may go without sending a frame."""
+    """The idle time after which a client that expects a response sends a ping."""
     deadline_ms: int
     """How long either side waits for a frame before it closes the connection."""
     members: tuple[str, ...] = ()

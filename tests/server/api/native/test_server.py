@@ -222,7 +222,7 @@ async def test_a_stop_suspects_nobody_and_ends_no_session(world: World) -> None:
 async def test_a_silent_client_is_noticed_by_the_api_itself() -> None:
     async with opened() as world:
         peer = await world.connect()
-        world.now_ns += int(2.5e9)
+        world.now_ns += 3_000_000_000
 
         assert await peer.receive(wire.PING, 0) == b""
 

@@ -390,9 +390,9 @@ async def test_a_silent_connection_without_a_session_is_pinged_and_then_closed(
 ) -> None:
     silent, without_handshake = await world.connect(), await world.connect(hello=False)
 
-    await world.advance(2.1, look=True)
+    await world.advance(2.6, look=True)
     await silent.receive(wire.PING, 0)
-    await world.advance(3, look=True)
+    await world.advance(5, look=True)
 
     for peer in (silent, without_handshake):
         with contextlib.suppress(ConnectionResetError):

@@ -12,7 +12,7 @@ from starlette.applications import Starlette
 import waypost
 from waypost._client import loop_watchdog
 
-vars(loop_watchdog)["MISSED_PINGS_MAX"] = 1
+vars(loop_watchdog).update(MISSED_PINGS_MAX=1, PING_INTERVAL_S=1.0)
 
 
 def block(flag: Path) -> None:

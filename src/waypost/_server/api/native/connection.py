@@ -44,11 +44,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("waypost.api.native")
 
-SILENT_MS: Final = 2_000
+SILENT_MS: Final = 2_500
 """The idle time after which the server pings a client.
 
-The value is well below ``wire.DEADLINE_MS``, so that the client has time to respond before the
-connection is closed.
+Connections are checked once a second, so an idle client receives a ping every three seconds. That
+is just before the client or the default lease would cause one, which costs more.
 """
 LINGER_S: Final = 1.0
 """How long a closing connection stays open so that the client can read the final error.
@@ -421,7 +421,7 @@ class NativeConnection(asyncio.Protocol):
                 return
         self._extend_idle_deadline()
         silent_ns = self._node.clock() - self.last_contact_ns
-        if silent_ns > wire.DEADLINE_MS * 1_000_000 and not self._handler.session:
+        if silent_ns > (SILENT_MS + wire.DEADLINE_MS) * 1_000_000 and not self._handler.session:
             log.info("Closing a connection that has been idle for %.1f s.", silent_ns / 1e9)
             self.abort()
         elif silent_ns > SILENT_MS * 1_000_000:

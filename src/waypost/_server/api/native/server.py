@@ -4,9 +4,9 @@ On shutdown, the node asks its clients to reconnect elsewhere and waits for them
 notifies a limited number at a time. If thousands of clients reconnected together, they would wait
 so long that they would consider the other nodes dead too.
 
-A client sends a frame at least every ``wire.PING_MS`` and responds to pings. A connection that is
-idle for ``wire.DEADLINE_MS`` is treated as half-open and closed. A connection with a session stays
-open until the lease expires.
+The node pings idle clients. If a client does not respond within ``wire.DEADLINE_MS``, its
+connection is treated as half-open and closed. A connection with a session stays open until the
+lease expires.
 """
 
 import asyncio
