@@ -136,7 +136,7 @@ def _run_for(
     catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
     outcomes: list[Outcome] | None = None
     if refused is not None:
-        outcomes = [refused] * len(commands)
+        outcomes = [refused for _ in commands]
     elif catalog.is_compiled and are_plain_updates(catalog.owners, name, commands):
         outcomes = speedups.extension.apply_part(catalog, encode_part(commands), run_encoded)
     if outcomes is None:
