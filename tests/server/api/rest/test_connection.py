@@ -7,7 +7,9 @@ import pytest
 from tests.server.api.rest.world import INSTANCE, World, of
 
 from waypost._server.api.http_server.responses import head_of
+from waypost._server.api.rest.app import RestApi
 from waypost._server.registry.freshness import Freshness
+from waypost._server.registry.scheduler import scheduler
 from waypost.errors import Unavailable
 
 ALIVE = b'{"status":"alive"}'
@@ -180,3 +182,111 @@ async def test_http_1_0_is_answered_and_kept_open_if_asked_for(world: World) -> 
 
     assert b"Connection: close" in plain
     assert keep_alive.count(ALIVE) == 2
+
+
+async def test_unknown_method_does_not_repeat_the_request_before_it(world: World) -> None:
+    response = await world.raw(b"GET /healthz HTTP/1.1\r\n\r\nFROB /healthz HTTP/1.1\r\n\r\n")
+
+    assert response.count(ALIVE) == 1
+
+
+@pytest.mark.parametrize(
+    ("header", "then"),
+    [("", "not HTTP"), ("Connection: close\r\n", "GET /healthz HTTP/1.1\r\n\r\n")],
+)
+async def test_write_gets_its_response_if_invalid_input_follows(
+    world: World, header: str, then: str
+) -> None:
+    body = '{"host": "127.0.0.1", "port": 9, "ttl": 0}'
+    head = f"PUT {of('web')}/instances/a HTTP/1.1\r\n{header}Content-Length: {len(body)}\r\n\r\n"
+
+    response = await world.raw((head + body + then).encode())
+
+    assert response.startswith(b"HTTP/1.1 201")
+    assert ALIVE not in response
+
+
+async def test_pipelined_offers_to_upgrade_do_not_count_as_one_large_head(world: World) -> None:
+    request = b"GET /healthz HTTP/1.1\r\nconnection:upgrade\r\nupgrade:a\r\n\r\n"
+
+    response = await world.raw(request * 100 + b"GET /healthz HTTP/1.0\r\n\r\n")
+
+    assert response.count(ALIVE) == 101
+
+
+async def test_unknown_method_does_not_apply_to_the_next_request(world: World) -> None:
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+    rest = b" /healthz HTTP/1.1\r\nconnection: upgrade\r\n"
+
+    async with asyncio.timeout(10):
+        # Without its offer to upgrade, the second request is parsed like the first, cached one.
+        for request in (b"PATCH" + rest, b"FROB" + rest + b"upgrade: h2c\r\n"):
+            writer.write(request + b"\r\n")
+            await reader.readuntil(b"HTTP/1.1 405")
+        writer.write(b"GET /healthz HTTP/1.0\r\n\r\n")
+        assert (await reader.read()).endswith(ALIVE)
+    writer.close()
+
+
+@pytest.mark.parametrize("is_half_closed", [False, True])
+async def test_pipelined_requests_wait_for_a_time_slice(
+    world: World, monkeypatch: pytest.MonkeyPatch, *, is_half_closed: bool
+) -> None:
+    had_time: list[bool] = []
+
+    def use_up_slice(*_: object) -> None:
+        had_time.append(scheduler().has_time())
+        while scheduler().has_time():
+            pass
+
+    monkeypatch.setattr(RestApi, "observe", use_up_slice)
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+
+    writer.write(b"GET /nope HTTP/1.1\r\n\r\n" * 19 + b"GET /nope HTTP/1.0\r\n\r\n")
+    if is_half_closed:
+        writer.write_eof()
+    async with asyncio.timeout(10):
+        assert (await reader.read()).count(b"HTTP/1.1 404") == 20
+    writer.close()
+
+    assert had_time.count(True) > 10  # A slice can also end by itself during a request.
+
+
+async def test_client_that_is_still_sending_can_read_its_refusal(world: World) -> None:
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+    writer.write(
+        f"PUT {of('web')}/instances/a HTTP/1.1\r\nExpect: 100-continue\r\n"
+        "Transfer-Encoding: chunked\r\n\r\n".encode()
+    )
+    async with asyncio.timeout(10):
+        await reader.readuntil(b"100 Continue\r\n\r\n")
+        writer.write(b"not a chunk size" * 60_000)
+
+        assert (await reader.read()).startswith(b"HTTP/1.1 400")
+        await writer.drain()
+    writer.close()
+    await writer.wait_closed()
+
+
+async def test_expectation_of_java_client_is_met(world: World) -> None:
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+
+    head = f"PUT {of('web')}/instances/a HTTP/1.1\r\nExpect: 100-Continue\r\nContent-Length: 2"
+    writer.write(f"{head}\r\n\r\n".encode())
+
+    async with asyncio.timeout(30):
+        assert await reader.readline() == b"HTTP/1.1 100 Continue\r\n"
+    writer.close()
+
+
+async def test_failure_of_a_cached_read_is_logged_and_not_blamed_on_the_client(
+    world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: object) -> None:
+        raise KeyError
+
+    monkeypatch.setattr(RestApi, "at_once", fail)
+
+    assert (await world.raw(b"GET /healthz HTTP/1.0\r\n\r\n")).endswith(ALIVE)
+    assert "KeyError" in caplog.text
+    caplog.clear()

@@ -1,6 +1,8 @@
 """Tests for the task that runs the handler of an HTTP request."""
 
 import asyncio
+import gc
+import weakref
 from collections.abc import Coroutine
 from contextvars import ContextVar
 from typing import Any
@@ -71,3 +73,31 @@ async def test_task_that_starts_inside_another_task_runs_later() -> None:
     EagerTask(loop, asyncio.sleep(0), ended.set_result).start()
 
     assert await ended is None
+
+
+async def test_failed_coroutine_is_freed_without_the_garbage_collector() -> None:
+    async def work(held: asyncio.Event) -> None:
+        raise KeyError(held)
+
+    loop, held = asyncio.get_running_loop(), asyncio.Event()
+    reference = weakref.ref(held)
+    loop.call_soon(EagerTask(loop, work(held), lambda _: None).start)
+    del held
+    gc.disable()
+    try:
+        await asyncio.sleep(0)
+        assert reference() is None
+    finally:
+        gc.enable()
+
+
+async def test_callback_does_not_see_the_context_of_the_coroutine() -> None:
+    async def work() -> None:
+        NAME.set("inner")
+        await asyncio.sleep(0)
+
+    loop = asyncio.get_running_loop()
+    ended = loop.create_future()
+    EagerTask(loop, work(), lambda _: ended.set_result(NAME.get())).start()
+
+    assert await ended == ""

@@ -153,3 +153,19 @@ async def test_admin_stream_ends_when_the_identity_is_revoked(server: Mounted) -
             async with asyncio.timeout(10):
                 while True:
                     await anext(lines)
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_connection_does_not_keep_a_principal_for_another_or_a_revoked_token(
+    server: Mounted, method: str
+) -> None:
+    await server.register("orders", "o-1")
+    await enforce(server)
+    path, handle = "/api/v1/services/orders", server.registry.identities.handle
+
+    for headers, status in [(basic(ORDERS), 200), ({}, 401), (basic("other"), 401)] * 2:
+        await server.request(path, status, method=method, headers=headers)
+    await server.request(path, method=method, headers=basic(ORDERS))
+    await handle(AccessRequest("revoke", "orders"))
+
+    await server.request(path, 401, method=method, headers=basic(ORDERS))

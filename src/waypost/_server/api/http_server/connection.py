@@ -1,8 +1,8 @@
 """An HTTP/1.1 server connection that passes requests to a dispatcher in order.
 
 Requests are parsed by ``httptools``, which wraps llhttp, the strict parser from Node.js. The
-connection is hand-written because no ASGI server fits. Granian lowercases response header
-names, which breaks some scripts (see ``request``). Uvicorn does not limit the size of the request
+connection is hand-written because no ASGI server fits. Granian lowercases response header names,
+which breaks some scripts (see ``responses``). Uvicorn does not limit the size of the request
 head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client does), and makes a
 read about 20% more expensive.
 
@@ -122,6 +122,8 @@ class HttpConnection(asyncio.Protocol):
         self._unread = b""
         """The body that the client has not read. The reference keeps its ``id`` unique."""
         self._is_in_request = False
+        self._parsed_count = 0
+        """The number of requests that the parser has finished."""
         self._chunk = b""
         """The most recently received chunk, if the chunk is short and starts a new request.
 
@@ -178,8 +180,15 @@ class HttpConnection(asyncio.Protocol):
             return False  # A TLS transport always closes itself.
         if self._scheduler.has_time() and not self._is_deferred:
             return False
-        self._scheduler.defer(self._transport.close, Priority.INPUT)
+        self._scheduler.defer(self._close_after_input, Priority.INPUT)
         return True
+
+    def _close_after_input(self) -> None:
+        """Close the connection once no request is waiting for a time slice."""
+        if self._is_deferred:
+            self._scheduler.defer(self._close_after_input, Priority.INPUT)
+        elif self._transport is not None:
+            self._transport.close()
 
     def _release(self) -> None:
         self._server.connections.discard(self)
@@ -268,8 +277,9 @@ class HttpConnection(asyncio.Protocol):
             if self._linger_bytes_left < 0:
                 self.abort()
             return
-        was_in_request, read = self._is_in_request, len(self._requests)
-        is_between = not (was_in_request or read or self._drained)
+        was_in_request, parsed_count = self._is_in_request, self._parsed_count
+        # The data of a request with an unknown method names a substitute, so bypass the cache.
+        is_between = not (was_in_request or self._requests or self._drained or self._method)
         self._chunk = data if is_between and len(data) <= REPEATED_BYTES_MAX else b""
         if self._chunk and (head := self._server.repeated.get(data)) is not None:
             request = Request(self, self._client, head)
@@ -283,16 +293,20 @@ class HttpConnection(asyncio.Protocol):
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
             self._replay(data[upgrade.args[0] :])
-        except httptools.HttpParserInvalidMethodError as error:
-            found = _UNKNOWN_METHOD.match(data)
-            if found is None or was_in_request or len(self._requests) != read:
-                self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
-                return
-            self._method = found[1]
-            self._parser = httptools.HttpRequestParser(self)
-            self._parse(b"PATCH" + data[found.end(1) :])
+            return
         except httptools.HttpParserError as error:
-            self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
+            # The parser doesn't report the position, so only the start of the data can be retried.
+            is_at_start = not was_in_request and self._parsed_count == parsed_count
+            is_method = isinstance(error, httptools.HttpParserInvalidMethodError)
+            if is_method and is_at_start and (found := _UNKNOWN_METHOD.match(data)):
+                self._method = found[1]
+                self._parser = httptools.HttpRequestParser(self)
+                self._parse(b"PATCH" + data[found.end(1) :])
+                return
+            if self._requests and self._reading is None:  # The earlier requests are valid.
+                self._requests[-1].keeps = False
+            else:
+                self._refuse(400, f"The request is not valid HTTP/1.1 ({error}).")
         if self._reading is not None:  # Authenticate the client before it sends the whole body.
             self._process_pending()
         if self._is_in_request and not self._is_discarding:
@@ -365,12 +379,10 @@ class HttpConnection(asyncio.Protocol):
         if self._parser.should_upgrade():
             self._replays = True
             return
-        # The chunk of a request with an unknown method names a substitute, so don't cache it.
-        is_repeatable = bool(self._chunk) and not self._method
         head = self._head()
         self._reading = Request(self, self._client, head)
         self._requests.append(self._reading)
-        if is_repeatable and not head.has_body:
+        if self._chunk and not head.has_body:
             self._server.repeated.keep(self._chunk, head)
 
     def on_body(self, body: bytes) -> None:
@@ -382,6 +394,7 @@ class HttpConnection(asyncio.Protocol):
         if self._reading is not None:
             self._reading.complete()
         self._reading, self._is_in_request = None, False
+        self._parsed_count += 1
         self._process_pending()
 
     def _forget_head(self) -> None:
@@ -432,7 +445,7 @@ class HttpConnection(asyncio.Protocol):
         """Handle pending requests in order until a request cannot finish immediately.
 
         No requests are handled while the write buffer is full, because their responses would
-        accumulate in memory.
+        accumulate in memory. A handler starts at once, so each request needs time in the slice.
         """
         if self._is_processing:
             return
@@ -442,7 +455,7 @@ class HttpConnection(asyncio.Protocol):
                 request = self._requests[0]
                 if request.task is not None:
                     break
-                if len(self._requests) > 1 and not self._scheduler.has_time():
+                if not self._scheduler.has_time():
                     self._defer()
                     break
                 self._process(request)
@@ -469,17 +482,16 @@ class HttpConnection(asyncio.Protocol):
         if self._is_discarding:
             return
         self._requests[0].task = None
-        if self._scheduler.has_time():
-            self.resume_reading()
-            self._process_pending()
-        else:
-            self._defer()
+        self.resume_reading()
+        self._process_pending()
 
     def _served(self, request: Request, error: BaseException | None) -> None:
         """Continue with the next request after a handler has ended."""
         if error is not None and not isinstance(error, ClientGone | asyncio.CancelledError):
             log.error("A request failed with an unexpected error.", exc_info=error)
-        if not request.is_over:
+        # After a refusal, ``_end`` closes the connection. Aborting it could destroy the response.
+        is_refused = self._is_discarding and isinstance(error, ClientGone)
+        if not (request.is_over or is_refused):
             self._is_discarding = True
             self.abort()
         request.task = None  # This breaks a reference cycle.

@@ -1,5 +1,6 @@
 """Authenticate HTTP requests and dispatch them to an API by path prefix."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -14,6 +15,8 @@ from waypost._server.api.http_server.tokens import consul_token, query_token, se
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
+
+log = logging.getLogger("waypost.api.http")
 
 AnyApi = HttpApi[Any]
 _HEALTH_PATHS: Final = ("/healthz", "/readyz")
@@ -74,7 +77,9 @@ class ApiDispatcher:
                 return None
             self._unwrap(request)
             return self._filtered_for(self._principal_of(request, api), api).at_once(request)
-        except WaypostError:
+        except Exception as error:  # ``serve`` tries again, and sends the error if it recurs.
+            if not isinstance(error, WaypostError):
+                log.error("A request failed with an unexpected error.", exc_info=error)
             return None
 
     async def serve(self, request: Request) -> None:

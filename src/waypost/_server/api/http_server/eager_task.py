@@ -14,7 +14,7 @@ from typing import Any, cast
 
 
 class EagerTask:
-    """A task with an empty context. Unlike an ``asyncio.Task``, it cannot be awaited."""
+    """A task that starts with an empty context. Unlike ``asyncio.Task``, it cannot be awaited."""
 
     __slots__ = (
         "_cancels",
@@ -32,7 +32,11 @@ class EagerTask:
         coroutine: Coroutine[Any, Any, None],
         on_done: Callable[[BaseException | None], None],
     ) -> None:
-        """``on_done`` receives the exception that ended the coroutine, or None."""
+        """Create a task.
+
+        ``on_done`` receives the exception that ended the coroutine, or None. It runs outside the
+        task's context, so the next request of a connection cannot inherit the principal.
+        """
         self._loop = loop
         self._coroutine: Coroutine[Any, Any, None] | None = coroutine
         self._on_done = on_done
@@ -44,9 +48,9 @@ class EagerTask:
     def start(self) -> None:
         """Run the coroutine until it waits. If another task is running, start after that one."""
         if asyncio.current_task(self._loop) is None:
-            self._context.run(self._step)
+            self._step()
         else:
-            self._loop.call_soon(self._step, context=self._context)
+            self._loop.call_soon(self._step, context=Context())
 
     def done(self) -> bool:
         return self._coroutine is None
@@ -76,9 +80,9 @@ class EagerTask:
         try:
             if self._must_cancel:
                 self._must_cancel = False
-                waiter = coroutine.throw(asyncio.CancelledError())
+                waiter = self._context.run(coroutine.throw, asyncio.CancelledError())
             else:
-                waiter = coroutine.send(None)
+                waiter = self._context.run(coroutine.send, None)
         except StopIteration:
             pass
         except (Exception, asyncio.CancelledError) as raised:  # noqa: BLE001
@@ -90,13 +94,14 @@ class EagerTask:
             _leave_task(loop, task)
         self._coroutine = None
         self._on_done(error)
+        del error  # Its traceback refers to this frame, which would be a reference cycle.
 
     def _wait_for(self, waiter: "asyncio.Future[Any] | None") -> None:
         if waiter is None:  # This is ``asyncio.sleep(0)``.
-            self._loop.call_soon(self._step, context=self._context)
+            self._loop.call_soon(self._step, context=Context())
             return
         waiter._asyncio_future_blocking = False  # pyright: ignore[reportPrivateUsage]
-        waiter.add_done_callback(self._step, context=self._context)
+        waiter.add_done_callback(self._step, context=Context())
         self._waiter = waiter
         if self._must_cancel and waiter.cancel():
             self._must_cancel = False

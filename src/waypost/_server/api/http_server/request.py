@@ -154,7 +154,7 @@ class Request:
 
     def feed(self, body: bytes) -> None:
         if self._gone is not None:
-            return  # The handler has responded to the head, and only waits for the client to leave.
+            return  # The handler has called ``disconnected``, so it does not need the body.
         self._buffer += body
         self._received += len(body)
         if self._received > BODY_BYTES_HELD and self.is_full:
@@ -184,9 +184,9 @@ class Request:
 
     async def read_chunk(self) -> bytes:
         """Return the next part of the body, or b"" at its end. It may raise ``ClientGone``."""
-        if self._waiter is None and not (self._received or self.is_complete):  # noqa: SIM102
-            if self.headers.get("expect") == "100-continue":
-                self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
+        is_first = self._waiter is None and not (self._received or self.is_complete)
+        if is_first and self._expects_continue():
+            self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
         while not (self._buffer or self.is_complete or self._is_gone):
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
@@ -196,6 +196,11 @@ class Request:
         if not self.is_complete:
             self._connection.resume_reading()
         return chunk
+
+    def _expects_continue(self) -> bool:
+        """Return True if the client waits for permission to send the body (RFC 9110, 10.1.1)."""
+        expectation = self.headers.get("expect", "").lower()  # Java sends "100-Continue".
+        return expectation == "100-continue" and self.head.http_version == "1.1"
 
     def disconnected(self) -> "asyncio.Future[None]":
         """Discard the rest of the body, and return a future for the client's disconnection."""
@@ -245,6 +250,7 @@ class Request:
             await self._connection.drained(*self._retained)
 
     def end_response(self) -> None:
+        """Finish the response that ``start_response`` began, if there is one."""
         if self._is_gone or not self._is_responding:
             return
         if self._is_chunked:
