@@ -169,3 +169,21 @@ async def test_connection_does_not_keep_a_principal_for_another_or_a_revoked_tok
     await handle(AccessRequest("revoke", "orders"))
 
     await server.request(path, 401, method=method, headers=basic(ORDERS))
+
+
+async def test_stream_sends_nothing_after_the_revocation(server: Mounted) -> None:
+    await enforce(server)
+    instance = {"host": "127.0.0.1", "port": 9, "ttl": 600}
+    path = "/api/v1/services/orders/instances/o-1"
+    await server.request(path, 201, method="PUT", headers=basic(ORDERS), json=instance)
+    async with server.client.stream("GET", "/api/v1/watch", headers=basic(ORDERS)) as stream:
+        lines = stream.aiter_lines()
+        while "o-1" not in await anext(lines):
+            pass
+
+        # The revocation also deregisters the instance.
+        await server.registry.identities.handle(AccessRequest("revoke", "orders"))
+
+        with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError)):
+            async for line in lines:
+                assert "o-1" not in line

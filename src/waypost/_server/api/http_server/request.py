@@ -176,7 +176,8 @@ class Request:
         _wake(self._gone)
 
     def cancel(self) -> None:
-        """Cancel the handler. The connection is then aborted."""
+        """Cancel the handler, and send nothing more. The connection is then aborted."""
+        self._is_gone = True  # The handler's own tasks may run before the cancellation arrives.
         if self.task is not None:
             self.task.cancel()
 
