@@ -7,7 +7,7 @@ etcd      one node compared with etcd (requires the Debian packages etcd-server,
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
 failover  the write outage after the leader is killed, compared with etcd
 crash     detection of a killed provider, fan-out to 1,000 watchers, and 100 registry crashes
-crowd     how fast thousands of clients recover from node failures
+crowd     how fast 20,000 secured clients register, and whether they survive the leader's loss
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)

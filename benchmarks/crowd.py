@@ -26,14 +26,18 @@ import waypost
 from benchmarks import tls
 from benchmarks.clusters import NAMES, OurCluster, takes_writes, wait_for
 from benchmarks.servers import PYTHON, processor_s
-from waypost._client.admin import read_status
+from waypost._client.connect import connect_options
+from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._client.core import open_core
+from waypost._client.thread import client_loop_of
 from waypost._protocol import wire
+from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.transport.fd_limits import raise_files_max
 
 CLIENTS = int(os.environ.get("WAYPOST_BENCH_CLIENTS", "20000"))
 SERVICES = max(1, CLIENTS // 10)
 PROCESSES = 4
-STARTING_MAX = 100
+STARTING_MAX = 50
 """The number of clients that each process starts at the same time."""
 REGISTERED_S_TARGET = 60.0
 WAIT_S_MAX = 300.0
@@ -52,6 +56,8 @@ class Crowd:
         self.admin = admin
         self.clients: list[subprocess.Popen[bytes]] = []
         self.removed = 0
+        self._connections: dict[str, Connection] = {}
+        """The connections for status requests. New ones would wait among those of the clients."""
 
     def address(self, connection_string: str, names: Collection[str] = NAMES) -> str:
         """Replace the addresses in a connection string with those of the named nodes."""
@@ -66,7 +72,13 @@ class Crowd:
         found = {}
         for name in NAMES:
             with contextlib.suppress(waypost.Unavailable):
-                found[name], _ = await read_status(self.address(self.admin, [name]))
+                connection = self._connections.get(name)
+                if connection is None or not connection.is_open:
+                    registry = parse_connection_string(self.address(self.admin, [name]))
+                    origin = ClientOrigin(registry)
+                    connection = await open_connection(registry.addresses[0], 5, origin)
+                    self._connections[name] = connection
+                found[name] = wire.decode_status(await connection.request(wire.STATUS))
         return found
 
     async def leader(self) -> str:
@@ -224,4 +236,7 @@ async def _clients(first: int, address: str) -> None:
 if __name__ == "__main__":
     logging.getLogger("waypost").setLevel(logging.CRITICAL)  # Lost connections are expected.
     gc.disable()  # Collections would pause a process with thousands of clients for seconds.
-    asyncio.run(_clients(int(sys.argv[1]), sys.argv[2]))
+    # Start the clients on the client thread. From another thread, each of them would wait twice for
+    # an iteration of that busy loop, and only one could start at a time.
+    _first = open_core(connect_options("static:none=127.0.0.1:1"))
+    client_loop_of(_first).wait(_clients(int(sys.argv[1]), sys.argv[2]))
