@@ -5,6 +5,7 @@ import logging
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -451,3 +452,23 @@ async def test_without_a_registry_the_error_names_the_address_and_the_remedy() -
         with pytest.raises(Unavailable, match="connection refused"):
             async with registry.register("r26", port=1, host="10.0.0.1", wait=0):
                 pass
+
+
+async def test_idle_provider_looks_for_load_less_and_less_often(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pauses: list[float] = []
+
+    async def sleep(pause_s: float) -> None:
+        pauses.append(pause_s)
+        if len(pauses) == 50:
+            raise InterruptedError
+
+    async with waypost.connect("static:orders=127.0.0.1:1") as registry:
+        with monkeypatch.context() as patch:
+            patch.setattr("waypost._client.registry.asyncio", SimpleNamespace(sleep=sleep))
+            with pytest.raises(InterruptedError):
+                await registry.report_load(lambda: None)
+
+    assert pauses == sorted(pauses)
+    assert (pauses[0] < 0.06, pauses[-1]) == (True, 1.0)

@@ -68,6 +68,8 @@ from waypost.model import (
 
 log = logging.getLogger("waypost.client")
 
+IDLE_REPORT_S: Final = 1.0
+"""How often a provider looks for load to report after about ten seconds without any."""
 TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 """The default lease, in seconds. See ``TTL_MS_DEFAULT``."""
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
@@ -446,7 +448,9 @@ class Registry:
                     )
                 except WaypostError as error:  # Older nodes do not support load reports.
                     log.debug("Could not report the load of %s. %s", load.id, error)
-                    pause_s = 1.0
+                    pause_s = IDLE_REPORT_S
+            else:  # Slow down gradually, so that a short lull does not delay the next report.
+                pause_s = max(pause_s, min(pause_s * 1.1, IDLE_REPORT_S))
             await asyncio.sleep(pause_s)
 
     # Discovering services
