@@ -204,7 +204,7 @@ async def try_each(addresses: Sequence[str], connect: Callable[[str], Awaitable[
 
 
 async def connect_to_any(
-    protocol: asyncio.Protocol, addresses: Sequence[str], port: int, **tls: Any
+    protocol: asyncio.BaseProtocol, addresses: Sequence[str], port: int, **tls: Any
 ) -> asyncio.Transport:
     """Connect ``protocol`` to the first address that accepts, and return the transport."""
     loop = asyncio.get_running_loop()

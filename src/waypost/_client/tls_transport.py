@@ -13,9 +13,14 @@ from typing import Any, Final, cast
 
 _RECORD_BYTES: Final = 16 << 10
 """The maximum payload of a TLS record (RFC 8446, section 5.1), and therefore of one read."""
+_BUFFER_BYTES: Final = 64 << 10
+"""The size of one read from the socket.
+
+asyncio reads 256 KB by default, for which the allocator maps and unmaps memory every time.
+"""
 
 
-class TlsTransport(asyncio.Protocol, asyncio.Transport):
+class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     """The protocol of a TCP connection, and the transport of the protocol that runs inside TLS.
 
     Wait for ``handshake``, check the certificate, and then call ``start``.
@@ -30,6 +35,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         self._tcp: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
         self._error: ssl.SSLError | None = None
+        self._buffer = bytearray()
 
     def start(self, protocol: asyncio.Protocol) -> None:
         """Connect ``protocol``, or raise ``ConnectionResetError`` if the server has closed."""
@@ -37,7 +43,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             raise ConnectionResetError
         self._protocol = protocol
         protocol.connection_made(self)
-        self.data_received(b"")
+        self._process()
 
     # The transport for the inner protocol
 
@@ -67,10 +73,18 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._tcp = cast("asyncio.Transport", transport)
-        self.data_received(b"")
+        self._process()
 
-    def data_received(self, data: bytes) -> None:
-        self._incoming.write(data)
+    def get_buffer(self, sizehint: int) -> bytearray:  # noqa: ARG002
+        self._buffer = bytearray(_BUFFER_BYTES)
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._incoming.write(memoryview(self._buffer)[:nbytes])
+        self._buffer = bytearray()
+        self._process()
+
+    def _process(self) -> None:
         records: list[bytes] = []
         try:
             if not self.handshake.done():
