@@ -202,3 +202,13 @@ def test_unreachable_error_states_each_cause_once() -> None:
         "Could not connect to the registry at a:1, c:1. The token is unknown. "
         "Could not connect to the registry at b:1: no response."
     )
+
+
+def test_slow_handshake_earns_the_longest_timeout_until_a_connection_lasts() -> None:
+    failover = Failover([Address(host, 1) for host in "abc"], lambda: 0.0)
+
+    failover.failed(failover.next().address, "no handshake response", is_busy=True)
+    failover.failed(failover.next().address, "connection refused")
+    assert failover.next().patience == 8
+    failover.lost(failover.next().address, "closed", lived_ms=60_000)
+    assert failover.next().patience == 1

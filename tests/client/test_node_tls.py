@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import ssl
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -15,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from waypost._client.connection import ClientOrigin, open_connection
-from waypost._client.node_tls import connect_to_node
+from waypost._client.node_tls import SlowHandshake, connect_to_node
 from waypost._protocol import certificates
 from waypost._protocol.certificates import node_certificate, registry_key
 from waypost._protocol.connection_string import parse_connection_string
@@ -259,3 +260,12 @@ async def test_forged_record_closes_the_connection(tmp_path: Path) -> None:
 
         with pytest.raises(ssl.SSLError):
             await reader.read()
+
+
+async def test_handshake_timeout_differs_from_an_unreachable_node() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        registry = parse_connection_string(
+            f"{TOKEN}@127.0.0.1:{busy.getsockname()[1]}#{FINGERPRINT}"
+        )
+        with pytest.raises(SlowHandshake, match="connected, but no handshake response"):
+            await open_connection(registry.addresses[0], 0.1, ClientOrigin(registry))

@@ -21,7 +21,7 @@ from typing import Final, Protocol
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import Failover, describe_failures, unreachable
 from waypost._client.host_names import server_names
-from waypost._client.node_tls import WrongRegistry
+from waypost._client.node_tls import SlowHandshake, WrongRegistry
 from waypost._client.options import ConnectOptions
 from waypost._client.rng import random
 from waypost._client.thread import CLOSED
@@ -233,7 +233,8 @@ class Channel:
                 timeout_s = self._connect_timeout_s * attempt.patience
                 connection = await open_connection(attempt.address, timeout_s, self.identity)
             except WaypostError as error:
-                self._failover.failed(attempt.address, str(error))
+                is_busy = isinstance(error, SlowHandshake)
+                self._failover.failed(attempt.address, str(error), is_busy=is_busy)
                 if isinstance(error, Unauthenticated | WrongRegistry):
                     self.refusal = error
                 log.debug("%s: %s", attempt.address, error)

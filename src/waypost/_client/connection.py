@@ -31,7 +31,7 @@ import msgspec
 from waypost import __version__
 from waypost._client.forks import after_fork
 from waypost._client.host_names import server_names
-from waypost._client.node_tls import connect_to_node
+from waypost._client.node_tls import SlowHandshake, connect_to_node
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.connection_string import ConnectionString
@@ -474,19 +474,21 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     registry = None if origin.registry is None else origin.registry.present()
     token, fingerprint = ("", "") if registry is None else (registry.token, registry.fingerprint)
     connection = Connection(address, origin)
+    tls_began = asyncio.Event()
     if fingerprint:
         timeout_s *= TLS_PATIENCE
     try:
         addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):
-            await connect_to_node(connection, addresses, address.port, fingerprint)
+            await connect_to_node(connection, addresses, address.port, fingerprint, tls_began.set)
             hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token)
             body = await connection.start_request(wire.HELLO, wire.encode(hello))
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:
-        what = "connected, but no handshake response" if connection.is_open else "no response"
-        connection.abort(f"{what} within {timeout_s:g} s")
-        raise Unavailable(f"{what} within {timeout_s:g} s") from None
+        is_connected = connection.is_open or tls_began.is_set()
+        what = "connected, but no handshake response" if is_connected else "no response"
+        connection.abort(why := f"{what} within {timeout_s:g} s")
+        raise (SlowHandshake if tls_began.is_set() else Unavailable)(why) from None
     except OSError as error:
         raise Unavailable(_why(error)) from error
     except UnicodeError as error:

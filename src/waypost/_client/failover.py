@@ -2,7 +2,8 @@
 
 The first round tries every address without delay, and later attempts use exponential backoff. The
 connect timeout also grows with each round. Nodes respond slowly when all clients reconnect
-together, and a client that times out and retries only lengthens the queue.
+together, and a client that times out and retries only lengthens the queue. After a TLS
+handshake has timed out, the next attempt therefore gets the longest timeout.
 
 After a stable connection is lost, the next attempt is immediate. A connection that closes within
 ``LIVED_MS`` counts as a failure, to avoid hammering a node that accepts and then drops connections.
@@ -53,7 +54,16 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
 class Failover:
     """The order in which one client tries the addresses of a registry."""
 
-    __slots__ = ("_at", "_backoff", "_failures", "_given", "_order", "_random", "_whys")
+    __slots__ = (
+        "_at",
+        "_backoff",
+        "_failures",
+        "_given",
+        "_order",
+        "_random",
+        "_was_busy",
+        "_whys",
+    )
 
     def __init__(self, addresses: Sequence[Address], random: Callable[[], float]) -> None:
         """Shuffle the addresses. ``random`` must return numbers in [0, 1)."""
@@ -62,6 +72,7 @@ class Failover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
+        self._was_busy = False
         self._whys: dict[Address, str] = {}
         self._backoff = BACKOFF
 
@@ -102,11 +113,13 @@ class Failover:
         """Return the next connection attempt."""
         count = len(self._order)
         wait_ms = self._backoff.wait_ms(self._failures - count + 1, self._random())
-        patience = 1 << min(self._failures // count, PATIENCE_DOUBLINGS)
+        doublings = PATIENCE_DOUBLINGS if self._was_busy else self._failures // count
+        patience = 1 << min(doublings, PATIENCE_DOUBLINGS)
         return Attempt(self._order[self._at], wait_ms, patience)
 
-    def failed(self, address: Address, why: str) -> None:
-        """Record a failed connection attempt."""
+    def failed(self, address: Address, why: str, *, is_busy: bool = False) -> None:
+        """Record a failed connection attempt. ``is_busy`` means that its handshake timed out."""
+        self._was_busy |= is_busy
         self._failures += 1
         self._whys[address] = why
         self._leave(address)
@@ -114,7 +127,7 @@ class Failover:
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
         """Record that a connection was lost after ``lived_ms`` milliseconds."""
         if lived_ms >= LIVED_MS:
-            self._failures = 0
+            self._failures, self._was_busy = 0, False
             self._whys.clear()
             self._whys[address] = why
             self._leave(address)

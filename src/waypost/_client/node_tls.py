@@ -6,7 +6,7 @@ plaintext, regardless of the server's response.
 
 import asyncio
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 
 from waypost._client.host_names import connect_to_any
@@ -18,10 +18,20 @@ class WrongRegistry(Unavailable):
     """The node's certificate does not match the fingerprint of the connection string."""
 
 
+class SlowHandshake(Unavailable):
+    """The node accepted a TLS connection, but is too busy for the handshake, or hangs."""
+
+
 async def connect_to_node(
-    protocol: asyncio.Protocol, addresses: Sequence[str], port: int, fingerprint: str = ""
+    protocol: asyncio.Protocol,
+    addresses: Sequence[str],
+    port: int,
+    fingerprint: str = "",
+    on_handshake: Callable[[], None] = lambda: None,
 ) -> None:
     """Connect to a node's IP address, and verify its certificate if a fingerprint is given.
+
+    ``on_handshake`` is called when the node has accepted the connection and TLS begins.
 
     Raises:
         OSError: The connection failed.
@@ -45,6 +55,7 @@ async def connect_to_node(
         tls.handshake.cancel()
         raise
     try:
+        on_handshake()
         check_node(await tls.handshake, fingerprint)
         tls.start(protocol)
     except (ssl.SSLError, ConnectionResetError) as error:

@@ -45,9 +45,15 @@ _PAUSE_PER_SPENT: Final = 2
 A factor of 2 limits handshakes to a third of the available CPU time.
 """
 BEGIN_S: Final = 5.0
-"""The timeout for a TLS handshake.
+"""The timeout for the ClientHello, and for the TLS handshake once it has started.
 
 Without a timeout, idle clients could fill up the queue of pending connections.
+"""
+QUEUED_S: Final = 30.0
+"""The longest wait for a turn in the handshake queue.
+
+It exceeds the longest connect timeout of a client. Closing the connection sooner would only cause
+another attempt, when the node is already busy with the clients of a failed node.
 """
 _ACCEPTS_AT_ONCE: Final = 16
 """The maximum number of connections to accept per event loop iteration.
@@ -159,7 +165,7 @@ class TlsListener:
         self._beginning: dict[asyncio.Task[None], str] = {}
         """The source network of each connection that is still being set up, oldest first."""
         self._by_network: Counter[str] = Counter()
-        self._beginning_max = min(BACKLOG, files_max() // RESERVE_SHARE // 4)
+        self._files_max = files_max()
         self._loop = asyncio.get_running_loop()
         listener.setblocking(False)
         self._listen()
@@ -190,7 +196,12 @@ class TlsListener:
             self._start(client, network_of(address[0]))
 
     def _start(self, client: socket.socket, network: str) -> None:
-        if len(self._beginning) >= self._beginning_max:
+        # Let a whole backlog wait while descriptors are plentiful, because every client that is
+        # dropped comes back at once. A new descriptor is the lowest free one (see fd_limits).
+        reserve = self._files_max // RESERVE_SHARE
+        is_scarce = client.fileno() >= self._files_max - 2 * reserve
+        limit = min(BACKLOG, reserve // 4) if is_scarce else BACKLOG
+        for _ in range(min(2, len(self._beginning) + 1 - limit)):  # Two, so that an excess shrinks.
             ((most, _),) = self._by_network.most_common(1)
             oldest = next(task for task, of in self._beginning.items() if of == most)
             self._forget(oldest)
@@ -211,7 +222,7 @@ class TlsListener:
         try:
             client.setblocking(False)
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            async with asyncio.timeout(BEGIN_S):
+            async with asyncio.timeout(BEGIN_S) as timeout:
                 head = await _peek(client, _RECORD_HEAD_BYTES)
                 context = None
                 if head.startswith(_TLS):
@@ -221,7 +232,9 @@ class TlsListener:
                     size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
                     rank = self._rank(await _peek(client, size))
                     queue = self._queue_of_nodes if rank == "node" else self._queue
+                    timeout.reschedule(self._loop.time() + QUEUED_S)
                     await queue.wait((network, rank), lambda: _has_left(client))
+                    timeout.reschedule(self._loop.time() + BEGIN_S)
                     context = self._context()
                     assert context is not None, "A TLS listener must always have a TLS context."
                     context.sslobject_class = queue.timed_tls
