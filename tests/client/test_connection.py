@@ -399,3 +399,14 @@ async def test_client_that_only_receives_still_pings(clocked: Callable[..., Cloc
         link.connection.data_received(encode_frame(wire.WEIGHTS, 1))
 
     assert link.pinged_at[0] == 3.5
+
+
+async def test_idle_connection_that_cannot_finish_closing_is_aborted(
+    clocked: Callable[..., Clocked],
+) -> None:
+    link = clocked()
+
+    link.connection.close()
+    await link.run_until(5)
+
+    link.transport.abort.assert_called_once()

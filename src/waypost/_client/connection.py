@@ -206,9 +206,7 @@ class Connection(asyncio.Protocol):
             self._outbox.append(encode_frame(kind, frame_id, body))
             self._flush_soon()
             if kind not in _ACKNOWLEDGMENTS:
-                self._expects_data = True
-                if self._idle_s:
-                    self._end_idleness()
+                self._expect_data()
 
     # State and closing
 
@@ -249,6 +247,7 @@ class Connection(asyncio.Protocol):
             assert self._transport is not None
             self._flush()
             self._why = why
+            self._expect_data()  # If the node never reads the queued frames, the deadline applies.
             self._transport.close()
 
     def abort(self, why: str) -> None:
@@ -413,7 +412,11 @@ class Connection(asyncio.Protocol):
         self._look_at = self._ping_at if self._idle_s else soon
         self._watchman = self._loop.call_at(self._look_at, self._look)
 
-    def _end_idleness(self) -> None:
+    def _expect_data(self) -> None:
+        """End idleness, so that the node's silence counts again."""
+        self._expects_data = True
+        if not self._idle_s:
+            return
         now = self._loop.time()
         stalled_s = max(0.0, now - self._look_at)
         self._silent_since = min(self._silent_since + self._idle_s + stalled_s, now)

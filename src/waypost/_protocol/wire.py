@@ -153,7 +153,7 @@ The time lets an operator repair the network, but limits how long a reused addre
 PING_MS: Final = 1_000
 """The keep-alive interval. A client that expects a response pings after this much silence."""
 DEADLINE_MS: Final = 5_000
-"""How long either side waits for a frame before disconnecting.
+"""How long either side waits for an expected frame before disconnecting.
 
 The timeout spans several ping intervals, so a single late ping does not close the connection.
 """
@@ -191,7 +191,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ping_ms: int
     """The idle time after which a client that expects a response sends a ping."""
     deadline_ms: int
-    """How long either side waits for a frame before it closes the connection."""
+    """How long either side waits for an expected frame before it closes the connection."""
     members: tuple[str, ...] = ()
     """The native addresses of all nodes in the registry. Empty for a single-node registry."""
     leader: str = ""
