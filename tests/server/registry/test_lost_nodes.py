@@ -121,6 +121,19 @@ def test_leases_stop_while_many_clients_move_to_other_nodes() -> None:
     assert world.expired == [("s-0", 1)]
 
 
+def test_sessions_that_leave_in_small_groups_cannot_stop_the_leases_for_long() -> None:
+    world = World()
+    for number in range(70 * MOVED_MIN):
+        world.attach(f"s-{number}", "b", 600_000 if number else 10_000)
+    world.absences.begin(0)
+
+    for second in range(0, 134, 2):
+        world.look(second, second + 1.9)
+        del world.sessions["b"][-MOVED_MIN:]
+
+    assert set(world.expired) == {("s-0", 1)}
+
+
 def test_expired_sessions_do_not_count_as_moved() -> None:
     world = World()
     world.attach("long", "b", 3_000)

@@ -41,11 +41,16 @@ The value equals the shortest possible lease, so no session can expire earlier.
 MOVED_MIN: Final = 50
 """The number of sessions that must leave an unreachable node to stop its leases for ``MOVING_NS``.
 
-Fewer clients do not have to wait for each other. Every stop uses up this many sessions, so the
-delay is bounded.
+Fewer clients do not have to wait for each other.
 """
 MOVING_NS: Final = 3_000_000_000
 """How long the leases stop. A client whose handshake has timed out retries within this time."""
+MIGRATION_NS_MAX: Final = 120_000_000_000
+"""The longest total time for which the leases of an unreachable node stop.
+
+It is enough for the handshakes of a full node. Without a limit, a client that ends 10,000 sessions
+in small groups could keep the dead providers of other clients registered for ten minutes.
+"""
 
 
 class NodeSessions:
@@ -93,7 +98,8 @@ class _Migration:
         self._looked_ns = self._until_ns = now_ns
 
     def look(self, count: int, now_ns: int) -> None:
-        self.took_ns += max(0, min(now_ns, self._until_ns) - self._looked_ns)
+        stopped_ns = max(0, min(now_ns, self._until_ns) - self._looked_ns)
+        self.took_ns = min(self.took_ns + stopped_ns, MIGRATION_NS_MAX)
         self._looked_ns = now_ns
         if self.expected - count >= MOVED_MIN:
             self.expected, self._until_ns = count, now_ns + MOVING_NS
