@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from tests.server.catalog.feed import Feed
 
@@ -97,6 +98,14 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
     (file,) = (tmp_path / audit_log.FOLDER).iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
     assert SECRET not in file.read_bytes()
+
+
+@pytest.mark.parametrize(("port", "name"), [(80, ""), (0, ""), (80, "Orders")])
+def test_fast_path_writes_the_generic_line_for_an_instance_on_a_node(port: int, name: str) -> None:
+    command = Register(Instance("orders", "i1", "10.0.0.1", port, node="web-1", name=name))
+
+    generic = {"what": "register"} | audit_log._fields(command)
+    assert msgspec.json.encode(audit_log._describe(command, 1)) == msgspec.json.encode(generic)
 
 
 def test_registration_on_a_node_is_logged_with_the_node(tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ class _Line(msgspec.Struct, gc=False):
 
 
 class _Registration(msgspec.Struct, gc=False, omit_defaults=True):
-    """The record of a successful ``Register``, with the same fields as ``_fields`` returns."""
+    """The record of a successful ``Register``, in the field order of ``_fields``."""
 
     what: str
     service: str
@@ -332,11 +332,12 @@ def _describe(command: Command | Operation, outcome: Outcome) -> _Registration |
     """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int:
         # This is a fast path for the most common command. It is about ten times faster than the
-        # generic code below.
+        # generic code below. For an instance on a node, both must produce the same line.
         new = command.instance
-        return _Registration(
-            "register", new.service, new.id, new.host, new.port, new.node, command.health
-        )
+        if not new.node or (new.host and new.port and not new.name):
+            return _Registration(
+                "register", new.service, new.id, new.host, new.port, new.node, command.health
+            )
     fields: dict[str, Any] = {"what": _name_of(type(command))}
     if isinstance(command, Transact):
         fields["operations"] = [_describe(each, 0) for each in command.operations]
