@@ -730,8 +730,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "S4",
         "numbers-of-writes-belong-to-nobody",
         "waypost._server.registry.auth.principals",
-        '"{name}/{origin.client}',
-        '"{origin.client}',
+        '"{acts_for.name}/{client}',
+        '"{client}',
         ("simulate",),
     ),
     Mutant(
