@@ -3,7 +3,6 @@
 import asyncio
 import json
 import shutil
-import socket
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ import pytest
 from tests.cli.programs import Running, Terminal, World, eventually
 
 import waypost
+from waypost._cli.demo.ports import free_ports
 from waypost._server.cluster.inspection import inspect_directory
 
 NAMES = ("a", "b", "c")
@@ -26,11 +26,7 @@ class Trio:
     def __init__(self, world: World, directory: Path) -> None:
         self.world = world
         self.directory = directory
-        with ExitStack() as stack:
-            probes = [stack.enter_context(socket.socket()) for _ in NAMES]
-            for probe in probes:
-                probe.bind(("127.0.0.1", 0))
-            ports = [probe.getsockname()[1] for probe in probes]
+        ports = free_ports(len(NAMES))
         self.addresses = {n: f"127.0.0.1:{p}" for n, p in zip(NAMES, ports, strict=True)}
 
     def data(self, name: str) -> str:

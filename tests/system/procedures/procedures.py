@@ -232,8 +232,8 @@ def drain_instance(m: Machines) -> None:
 
 @procedure("scripted", "Put an instance into maintenance")
 def maintain_instance(m: Machines) -> None:
-    register, _, _, deregister = commands("Take an instance out of use")
-    begin, show, end = commands("Put an instance into maintenance")
+    *_, deregister = commands("Take an instance out of use")
+    register, begin, show, end = commands("Put an instance into maintenance")
     m.run("a", register, server=m.admin)
     m.run("b", begin)
     m.run("a", deregister)
