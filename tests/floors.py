@@ -27,7 +27,15 @@ EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
 """The base install must work beside these, without replacing them or their dependencies."""
 PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
-TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk", "gevent", "h2")
+TEST_TOOLS = (
+    "pytest<9.2",
+    "pytest-timeout",
+    "hypothesis",
+    "opentelemetry-sdk",
+    "gevent",
+    "h2",
+    "starlette",
+)
 NEEDS_FRAMEWORKS = "tests/integrations/test_asgi_hook.py"
 """These tests import web frameworks, which would upgrade the packages under test."""
 

@@ -70,6 +70,7 @@ def test_the_command_line_comes_before_the_environment_and_that_before_the_file(
 def test_a_secured_node_tells_systemd_and_saves_and_thins_out_backups(tmp_path: Path) -> None:
     settings = dict.fromkeys(("PORT", "HTTP_PORT", "HTTPS_PORT", "DNS_PORT"), "0") | {
         "HOST": "0.0.0.0",
+        "NAME": "local",
         "DATA_DIR": "data",
         "BACKUP_DIR": ".",
         "BACKUP_EVERY": "1s",
