@@ -168,7 +168,8 @@ async def test_only_new_and_changed_addresses_are_tested_and_no_response_waits(
 
 
 async def test_a_renewal_keeps_the_lease(world: World) -> None:
-    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
+    # The address accepts connections. Otherwise, the renewal could return a warning about it.
+    await world.put(WEB_1, {"host": "127.0.0.1", "port": world.port})
     (held,) = world.node.sessions
     before = held.last_contact_ns
 
