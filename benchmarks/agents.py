@@ -9,7 +9,6 @@ import contextlib
 import json
 import logging
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -19,9 +18,9 @@ import uvloop
 
 import waypost
 from benchmarks.checks import rss_mb
-from benchmarks.clusters import NAMES, OurCluster, takes_writes, wait_for
+from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.servers import PYTHON, processor_s
-from benchmarks.tls import enforce, secret_option
+from benchmarks.tls import enforce, start_cluster
 from waypost._client.admin import read_status
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.agent.app import Agent, AgentConfig
@@ -41,14 +40,7 @@ def main() -> None:
     raise_files_max()
     logging.getLogger("waypost").setLevel(logging.CRITICAL)
     with contextlib.ExitStack() as stack:
-        secret = stack.enter_context(secret_option())
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = OurCluster("raft", directory, PYTHON, *secret)
-        for name in NAMES:
-            cluster.start(name)
-            stack.callback(cluster.processes[name].wait)
-            stack.callback(cluster.processes[name].kill)
-        wait_for(lambda: takes_writes(cluster), "a leader")
+        cluster, directory, secret = start_cluster(stack)
         (directory / "apps.token").write_text(enforce(cluster.native("a"), secret))
         allow = ("allow", "agents", "--agent", "m*", "--resolve", "*", *secret)
         line = _start(stack, "waypost", *allow, "--server", cluster.native("a"))[1]

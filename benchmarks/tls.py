@@ -41,14 +41,7 @@ def main() -> None:
     raise_files_max()
     logging.getLogger("waypost").setLevel(logging.CRITICAL)
     with contextlib.ExitStack() as stack:
-        secret = stack.enter_context(secret_option())
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = OurCluster("raft", directory, PYTHON, *secret)
-        for name in NAMES:
-            cluster.start(name)
-            stack.callback(cluster.processes[name].wait)
-            stack.callback(cluster.processes[name].kill)
-        wait_for(lambda: takes_writes(cluster), "a leader")
+        cluster, directory, secret = start_cluster(stack)
         line = enforce(cluster.native("a"), secret)
         admin = run_waypost("allow", "ann", "--admin", *secret, "--server", line)
         for _ in range(PROCESSES):
@@ -56,6 +49,23 @@ def main() -> None:
             stack.callback(clients.wait)
             stack.callback(clients.kill)
         asyncio.run(_stress(cluster, admin, directory))
+
+
+def start_cluster(stack: contextlib.ExitStack) -> tuple[OurCluster, Path, tuple[str, str]]:
+    """Start three Raft nodes that share a secret, and kill them when ``stack`` closes.
+
+    Returns:
+        The cluster, its temporary directory, and the command-line option for its secret.
+    """
+    secret = stack.enter_context(secret_option())
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    cluster = OurCluster("raft", directory, PYTHON, *secret)
+    for name in NAMES:
+        cluster.start(name)
+        stack.callback(cluster.processes[name].wait)
+        stack.callback(cluster.processes[name].kill)
+    wait_for(lambda: takes_writes(cluster), "a leader")
+    return cluster, directory, secret
 
 
 @contextlib.contextmanager

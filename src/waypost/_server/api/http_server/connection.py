@@ -74,7 +74,7 @@ _QUEUED_BYTES: Final = 2_048
 _NOT_READ: Final = (
     b"HTTP/1.1 421 Misdirected Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 )
-"""Tells an agent that a request that crosses the closing of its connection is safe to repeat."""
+"""Notifies an agent that its connection is closing, so it can safely retry a pending request."""
 _OUTBOX_BYTES_MAX: Final = 16 << 10
 """The size of a TLS record. A larger write is sent at once, so that flow control sees it."""
 _PERCENT: Final = ord("%")

@@ -307,7 +307,7 @@ class ConnectionTracker:
         clock: Callable[[], int],
         node: ServingNode | None = None,
     ) -> None:
-        """An agent passes no ``node``. It limits its clients' memory, but authenticates nobody."""
+        """An agent passes no ``node``. It limits client memory, but does not authenticate."""
         self._node = node
         self.limits = limits
         self.files = files

@@ -1,4 +1,4 @@
-"""Set and list an operator's values for instances, and tell operators from providers.
+"""Set and list an operator's values for instances, and distinguish operators from providers.
 
 Consul and Eureka have one request for two purposes. An operator sends it to begin maintenance, and
 a provider sends it for itself before it stops. Only the operator's request may become an override,
