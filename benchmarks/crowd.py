@@ -42,6 +42,8 @@ STARTING_MAX = 50
 REGISTERED_S_TARGET = 60.0
 WAIT_S_MAX = 300.0
 """The time limit for each step, far above the expected duration."""
+PROGRESS_S = 20.0
+"""The interval between progress lines."""
 STEADY_S = 12.0
 """How long to watch for removals after a recovery. It exceeds a lease."""
 SPREAD_S = 60.0
@@ -101,10 +103,15 @@ class Crowd:
 
     async def show(self, what: str, began: float) -> float:
         """Wait until every client is registered and watching. Print and return the duration."""
+        progress_at_s = PROGRESS_S
         while True:
             nodes, took_s = await self.statuses(), time.monotonic() - began
+            sessions = sum(each.sessions for each in nodes.values())
+            if took_s >= progress_at_s:
+                progress_at_s += PROGRESS_S
+                print(f"    {sessions:,} sessions after {took_s:.0f} s", flush=True)
             is_complete = (
-                sum(each.sessions for each in nodes.values()) >= CLIENTS
+                sessions >= CLIENTS
                 and sum(each.watchers for each in nodes.values()) >= CLIENTS
                 and all(each.instances >= CLIENTS for each in nodes.values())
             )
