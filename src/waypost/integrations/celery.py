@@ -58,7 +58,13 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     # Celery stops its consumer steps when it loses the broker, and starts them after reconnecting.
     class BrokerHealth(import_module("celery.bootsteps").StartStopStep):  # type: ignore[misc]
         name = f"waypost.{registration.name}"
-        requires = ("celery.worker.consumer.tasks:Tasks",)
+        # Steps stop in reverse order. These steps can wait for the broker while they stop, so this
+        # step must start after them.
+        requires = (
+            "celery.worker.consumer.control:Control",
+            "celery.worker.consumer.gossip:Gossip",
+            "celery.worker.consumer.heart:Heart",
+        )
 
         def start(self, _: object) -> None:
             registration.why_unable = lambda: ""

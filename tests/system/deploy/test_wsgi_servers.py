@@ -43,6 +43,12 @@ gevent.signal_handler(15, server.stop)
 server.serve_forever()
 print("stopped by its own handler")
 """
+SLOW_CELERY_START = """
+import time, celery.worker.pidbox as pidbox
+start = pidbox.gPidbox.start
+pidbox.gPidbox.start = lambda *args: (time.sleep(1), start(*args), time.sleep(0.1))
+"""
+"""Delays a Celery 5.7 gevent worker, so that its broker can fail before its control step starts."""
 
 
 def healths(there: Fleet) -> list[str]:
@@ -231,6 +237,8 @@ async def test_celery_worker_is_critical_without_its_broker(pool: str) -> None:
     (port,) = free_ports(1)
     async with empty_fleet(f"{COMMANDS['Celery']} --without-mingle --pool {pool}", 1) as there:
         there.environment["CELERY_BROKER_URL"] = f"redis://127.0.0.1:{port}"
+        with (there.folder / "worker.py").open("a") as worker:
+            worker.write(SLOW_CELERY_START)
         there.spawn(there.ports[0])
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
         for _ in range(2):
