@@ -1,0 +1,66 @@
+"""The traffic that consumers report: counts of attempts and errors, and a latency histogram.
+
+Every attempt counts, including retries and hedges, so a retry cannot hide a failing instance.
+Reports contain no URLs, headers or payloads.
+
+The histogram has fixed logarithmic buckets, so histograms from different consumers can be added.
+"""
+
+from math import log2
+from typing import Final
+
+import msgspec
+
+BUCKETS_PER_DOUBLING: Final = 3
+"""The resolution of the histogram. Each bucket ends 26% above the previous one."""
+BUCKETS: Final = 64
+"""The number of buckets. The last one holds every latency above about 160 s."""
+_FIRST_BOUND_NS: Final = 100_000
+"""The upper bound of the first bucket. Hardly any call over a network is faster."""
+REPORT_S: Final = 5.0
+"""The usual interval between a consumer's reports.
+
+The interval lets a rollout react within seconds, and keeps thousands of consumers cheap.
+"""
+
+
+def bucket_of(elapsed_ns: int) -> int:
+    """Return the index of the histogram bucket for a latency."""
+    if elapsed_ns < _FIRST_BOUND_NS:
+        return 0
+    return min(BUCKETS - 1, 1 + int(BUCKETS_PER_DOUBLING * log2(elapsed_ns / _FIRST_BOUND_NS)))
+
+
+def upper_bound_s(bucket: int) -> float:
+    """Return the latency at which a bucket ends, in seconds."""
+    return _FIRST_BOUND_NS / 1e9 * 2.0 ** (bucket / BUCKETS_PER_DOUBLING)
+
+
+class Counts(msgspec.Struct, array_like=True, gc=False):
+    """The attempts of one period."""
+
+    requests: int = 0
+    errors: int = 0
+    """The attempts that the instance failed or rejected. A client error, such as 404, is none."""
+    latency: dict[int, int] = {}
+    """The number of attempts in each bucket, without the errors. Empty buckets are omitted.
+
+    An attempt that the consumer abandoned counts with the time that the consumer waited.
+    """
+
+    def add(self, other: "Counts") -> None:
+        """Add the attempts of another period or consumer."""
+        self.requests += other.requests
+        self.errors += other.errors
+        latency = self.latency
+        for bucket, count in other.latency.items():
+            latency[bucket] = latency.get(bucket, 0) + count
+
+    def quantile_bucket(self, quantile: float) -> int | None:
+        """Return the bucket that holds a quantile of the latency, or None if there is no data."""
+        left = quantile * sum(self.latency.values())
+        for bucket in sorted(self.latency):
+            left -= self.latency[bucket]
+            if left <= 0:
+                return bucket
+        return None
