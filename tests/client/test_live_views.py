@@ -47,7 +47,7 @@ async def test_applied_changes_are_confirmed_once_per_loop_iteration() -> None:
     async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, request = await begun(node)
-        assert request == wire.Watch("orders", 0, weights=True, consumer=own_name())
+        assert request == wire.Watch("orders", 0, weights=True, consumer=own_name(), rule=True)
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         for revision in (5, 6, 7):

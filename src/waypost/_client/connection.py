@@ -87,7 +87,9 @@ _HTTP_PORT: Final = (
     "which is 8300 by default."
 )
 _AGENT: Final = f"waypost-python/{__version__}"
-_EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
+_EVENTS: Final = frozenset(
+    (wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH, wire.RULE)
+)
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 
 FrameHandler = Callable[[int, int, bytes], None]

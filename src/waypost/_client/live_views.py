@@ -40,6 +40,7 @@ from waypost._client.thread import ClientLoop, on_client_loop
 from waypost._client.view import Key, View, diff
 from waypost._protocol import wire
 from waypost._protocol.missing_sites import MissingSites
+from waypost._protocol.routing import RoutingRule
 from waypost.balance.explanation import Choice
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, Source
@@ -95,6 +96,10 @@ class LiveView:
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
         self.service = service
         self.view = View()
+        self.rule: RoutingRule | None = None
+        """The service's routing rule. It changes together with the instances in ``view``."""
+        self._next_rule: RoutingRule | None = None
+        """The rule that takes effect with the next event of the watch."""
         self.last_resort = LastResort(
             service, self.view, lambda: views.connection, lambda: self._notify([])
         )
@@ -216,6 +221,7 @@ class LiveView:
             if self._missing is not None and not (records := self._missing.still_valid(records)):
                 return
             self._as_of_ms, self._cached_revision = known.as_of_ms, known.revision
+            self.rule = self._views.cache.rule_of(known)
             self._notify(self.view.load(known.cluster, records, source))
 
     # Connection events
@@ -235,6 +241,7 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
+        self._next_rule = self.rule if since else None
         ages_ms = site_ages_ms(self.cached()) if since or connection.welcome.sites else None
         watch = wire.Watch(
             self.service,
@@ -244,6 +251,7 @@ class LiveView:
             holds_other_sites=ages_ms is not None,
             site_ages_ms=ages_ms,
             since_age_ms=max(1, time.time_ns() // 1_000_000 - self._as_of_ms) if since else 0,
+            rule=True,
         )
         connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
@@ -294,12 +302,17 @@ class LiveView:
             case wire.WEIGHTS:
                 self._weigh(wire.decode_weights(body))
                 return
+            case wire.RULE:
+                self._next_rule = wire.decode_rule(body)
+                return
             case wire.BOOKMARK:
                 self.view.confirm(wire.decode_number(body))
                 reported = []
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
+        if self.rule is not self._next_rule:
+            self.rule, self._saved_at = self._next_rule, 0.0
         self._missing = None
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse)
@@ -440,9 +453,10 @@ class LiveView:
     def _known(self) -> CachedService:
         records: list[Record] = list(self.view.records.values())
         revision = self.view.revision or self._cached_revision
-        return self._views.cache.known(
+        known = self._views.cache.known(
             self.service, self.view.cluster, self.current_at_ms(), records, revision
         )
+        return replace(known, rule=self.rule, is_rule_known=True)
 
 
 class LiveViews:

@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.os_threads import run_in_thread
+from waypost._protocol.routing import RoutingRule
 from waypost.model import AS_OF_KEY, Instance, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
@@ -82,6 +83,11 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     records: list[Record]
     revision: Revision = 0
     """The revision of the records, or 0 if it is unknown."""
+    old_checksum: bytes = b""
+    """The checksum of a file that ends here. Older versions accept an empty value."""
+    rule: RoutingRule | None = None
+    is_rule_known: bool = False
+    """False if the records come from a resolve request, whose response lacks the rule."""
     checksum: bytes = b""
     """The CRC-32 of the rest of the file, or empty if an older version wrote the file."""
 
@@ -122,10 +128,18 @@ def _successor(old: CachedService | None, new: CachedService) -> CachedService |
         return new
     if is_older(new.cluster, new.revision, new.as_of_ms, old):
         return None
+    new = _with_rule_of(old, new)
     if new.cluster == old.cluster and new.as_of_ms <= 1:
         # The age of the new data is unknown, but it is at least as recent as the old entry.
         return msgspec.structs.replace(new, as_of_ms=old.as_of_ms)
     return new
+
+
+def _with_rule_of(old: CachedService | None, new: CachedService) -> CachedService:
+    """Return ``new``, with the rule of an earlier entry if it has no information of its own."""
+    if new.is_rule_known or old is None or old.cluster != new.cluster:
+        return new
+    return msgspec.structs.replace(new, rule=old.rule, is_rule_known=old.is_rule_known)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -203,6 +217,10 @@ class ServiceCache:
         known = self._read(service)
         return None if known is None else (known, "disk")
 
+    def rule_of(self, known: CachedService) -> RoutingRule | None:
+        """Return the routing rule of a recalled entry, which may be known only on disk."""
+        return _with_rule_of(None if known.is_rule_known else self._read(known.service), known).rule
+
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
         """Schedule writing a service's cache entry to disk.
 
@@ -255,7 +273,7 @@ class ServiceCache:
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             self._complain(f"Ignoring the unreadable cache file {path}: {error}")
             return None
-        if known.checksum not in (b"", _checksum(content)):
+        if (known.checksum or known.old_checksum) not in (b"", _checksum(content)):
             self._complain(f"Ignoring the damaged cache file {path}.")
             return None
         if (known.format, known.registry, known.service) != (FORMAT, self._registry, service):
@@ -277,7 +295,7 @@ class ServiceCache:
     def _write_one(self, entry: CachedService) -> None:
         path, old = self._path(entry.service), self._read(entry.service)
         if old is not None and entry.as_of_ms > _modified_at(path) * 1000 + RESET_AFTER_MS:
-            old = None
+            old, entry = None, _with_rule_of(old, entry)
         known = _successor(old, entry)
         if known is None:
             return

@@ -18,8 +18,9 @@ import msgspec
 
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry, NodeName
 from waypost._protocol.identities import Grants, Quota
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.versions import NEWEST, V3
-from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName, SessionId
+from waypost.model import Attachment, Health, Instance, InstanceId, Revision, ServiceName, SessionId
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
@@ -89,6 +90,19 @@ class Override(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
     id: InstanceId
     values: OperatorValues
     reset: tuple[OverrideField, ...] = ()
+
+
+class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
+    """Replace a service's routing rule, or remove it if ``rule`` is None.
+
+    The command is rejected unless the stored rule has the revision ``cas``. A value of 0 requires
+    that no rule exists, and None disables the check. The command returns 1, or 0 if there was no
+    rule to remove.
+    """
+
+    service: ServiceName
+    rule: RoutingRule | None
+    cas: Revision | None = None
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
@@ -569,6 +583,7 @@ Command = (
     | Deregister
     | SetHealth
     | Override
+    | SetRouting
     | Attach
     | Detach
     | Suspect
@@ -585,7 +600,7 @@ Command = (
     | RaiseVersion
     | ActFor
 )
-SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3, Override: V3}
+SINCE_VERSION: Final[dict[type, int]] = {ReportSilence: V3, Override: V3, SetRouting: V3}
 """The cluster version that each command requires. Commands that are not listed are always allowed.
 """
 ClientCommand = Register | Deregister | SetHealth | RegisterChecked | Override | CheckCommand

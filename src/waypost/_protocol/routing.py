@@ -9,10 +9,16 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.field_limits import validate_fields
+from waypost.errors import Invalid
 from waypost.model import Revision
+from waypost.model._limits import RULE_ITEMS_MAX, TEXT_CHARS_MAX
 
 PIN_HEADER: Final = "waypost-version"
 """The request header that selects a version, if the rule allows it."""
+
+_SUM_TOLERANCE: Final = 0.011
+"""How far the sum of the shares may be from 100, so that three shares of 33.33 are valid."""
 
 RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted"]
 
@@ -72,3 +78,66 @@ class RoutingRule(msgspec.Struct, frozen=True):
         }
         total = sum(shares.values())
         return {version: share / total for version, share in shares.items()}
+
+
+def validate_rule(rule: RoutingRule) -> RoutingRule:
+    """Return a rule exactly as other nodes will decode it, or raise ``Invalid``."""
+    try:
+        rule = msgspec.msgpack.decode(msgspec.msgpack.encode(rule), type=RoutingRule)
+    except (msgspec.ValidationError, TypeError, OverflowError, UnicodeError) as error:
+        raise Invalid(
+            f"The split is malformed ({error}). Map each version string to a percentage.",
+            field="shares",
+        ) from None
+    _validate_shares(rule.shares, "shares")
+    if (rollout := rule.rollout) is not None:
+        _validate_names((rollout.version,), "version")
+        _validate_names(rollout.overruled, "overruled")
+        if rollout.baseline:
+            _validate_shares(rollout.baseline, "baseline")
+        _validate_count(rollout.steps, "steps")
+        _validate_percentages(rollout.steps, "steps")
+        if not 0 <= rollout.step < len(rollout.steps) or rollout.hold_ms < 0:
+            raise Invalid(
+                "The rollout has no such step, or a negative hold. Give at least one step.",
+                field="steps",
+            )
+    validate_fields(rule)
+    return rule
+
+
+def _validate_shares(shares: dict[str, float], field: str) -> None:
+    _validate_names(shares, field)
+    _validate_percentages(shares.values(), field)
+    if abs((total := sum(shares.values())) - 100) > _SUM_TOLERANCE:
+        raise Invalid(
+            f"The shares add up to {total:g}. Give percentages that add up to 100.", field=field
+        )
+
+
+def _validate_percentages(values: Collection[float], field: str) -> None:
+    for value in values:
+        if not 0 <= value <= 100:
+            raise Invalid(
+                f"The share {value:g} is out of range. Use a percentage from 0 to 100.", field=field
+            )
+
+
+def _validate_names(names: Collection[str], field: str) -> None:
+    _validate_count(names, field)
+    for name in names:
+        if len(name) > TEXT_CHARS_MAX or not name.isprintable():
+            raise Invalid(
+                f"The field {field} contains the invalid text {name[:80]!r}. Use at most "
+                f"{TEXT_CHARS_MAX} printable characters.",
+                field=field,
+            )
+
+
+def _validate_count(items: Collection[object], field: str) -> None:
+    if len(items) > RULE_ITEMS_MAX:
+        raise Invalid(
+            f"The field {field} has {len(items)} entries, but the limit is {RULE_ITEMS_MAX}. "
+            "Shorten it.",
+            field=field,
+        )

@@ -34,6 +34,7 @@ Its rules are:
 - Quotas also count nodes, the catalog operations of transactions, the output of checks, the ids of
   sessions, and keys by their size in UTF-8.
 - ``Override`` commands store an operator's values above the provider's, and snapshots keep them.
+- ``SetRouting`` commands store routing rules, and snapshots keep the rules and their history.
 - Identities can have the ``agent`` grant, and nodes leave the checks of an agent to that agent.
 - Cluster time also counts leader changes and downtime, so snapshots store the leader's wall clock.
 """

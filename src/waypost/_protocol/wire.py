@@ -16,6 +16,7 @@ from waypost._protocol.commands import ClientCommand, Outcome, ReportCheck
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, Grants
 from waypost._protocol.problems import NodeProblem
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.versions import Build
 from waypost.model import (
     PLAIN_QUERY,
@@ -127,6 +128,11 @@ The body is the number of milliseconds until the client should send its next loa
 WEIGHTS: Final = 51
 WHICH: Final = 52
 """The frame kind with which a node requests a report of the client's next load-balancing pick."""
+RULE: Final = 53
+"""The frame kind with which a node sends a watched service's ``RoutingRule``, or nil for no rule.
+
+The rule takes effect together with the watch's next snapshot, changes or bookmark.
+"""
 
 RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts.
@@ -412,6 +418,8 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The node uses this to detect a ``since`` revision from a part of the log that has been lost.
     """
+    rule: bool = False
+    """Whether the node should also send the service's routing rule, in ``RULE`` frames."""
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -798,6 +806,7 @@ decode_access_state = msgspec.msgpack.Decoder(AccessState).decode
 decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
+decode_rule = msgspec.msgpack.Decoder(RoutingRule | None).decode
 decode_inspect = msgspec.msgpack.Decoder(Inspect).decode
 decode_agent_report = msgspec.msgpack.Decoder(AgentReport).decode
 decode_agent_state = msgspec.msgpack.Decoder(AgentState).decode

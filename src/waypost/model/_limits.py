@@ -79,6 +79,11 @@ The limit equals the total size of the metadata values that are allowed for a re
 """
 WEIGHT_MAX: Final = 65_535
 """The maximum weight of an instance. Weights must fit in the 16-bit field of a DNS SRV record."""
+RULE_ITEMS_MAX: Final = 32
+"""The maximum number of versions in a split, and of steps in a rollout.
+
+Every consumer receives the whole rule, and real splits have two or three versions.
+"""
 WHY_CHARS_MAX: Final = 512
 """The maximum length of the text that explains an instance's health state.
 

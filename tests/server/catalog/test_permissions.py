@@ -52,6 +52,7 @@ from waypost._protocol.commands import (
     Secure,
     SetAccess,
     SetHealth,
+    SetRouting,
     Suspect,
     Sweep,
     Transact,
@@ -74,6 +75,7 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     Deregister: (Deregister("orders", "o-1"), {"register orders", "operate orders"}),
     SetHealth: (SetHealth("orders", "o-1", "draining"), {"register orders", "operate orders"}),
     Override: (Override("orders", "o-1", OperatorValues(0)), {"register orders", "operate orders"}),
+    SetRouting: (SetRouting("orders", None), {"operate orders"}),
     PutCheck: (PutCheck("orders", "o-1", "", CHECK), {"register orders", "operate orders"}),
     DropCheck: (DropCheck("orders", "o-1", "", "c"), {"register orders", "operate orders"}),
     ReportCheck: (

@@ -86,6 +86,7 @@ REFUSED: dict[str, Callable[[ReadView], object]] = {
     "catalog.service_revision": lambda v: v.catalog.service_revision(SECRET),
     "catalog.records": lambda v: v.catalog.records(SECRET),
     "catalog.rows": lambda v: v.catalog.rows(SECRET),
+    "catalog.routing": lambda v: v.catalog.routing(SECRET),
     "catalog.may_have_changed": lambda v: v.catalog.may_have_changed(SECRET, 0),
     "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
     "catalog.declared": lambda v: v.catalog.declared(RECORD),

@@ -49,6 +49,7 @@ from waypost._protocol.commands import (
     Secure,
     SetAccess,
     SetHealth,
+    SetRouting,
     Suspect,
     Sweep,
     Transact,
@@ -65,6 +66,7 @@ from waypost._server.catalog import (
     lock_sessions,
     nodes,
     overrides,
+    routing,
     speedups,
     transactions,
     trust,
@@ -97,7 +99,7 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     catalog.origins.is_fair = catalog.version >= V3
     applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if entry.changes:
-        catalog.history.add(entry, applied.changed)
+        catalog.history.add(entry, entry.services() if applied.rerouted else applied.changed)
     if catalog.owners.owned:
         release_what_ended(catalog)
     return applied
@@ -169,6 +171,7 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     RegisterChecked: instance_commands.register_checked,
     SetHealth: instance_commands.set_health,
     Override: overrides.override,
+    SetRouting: routing.set_routing,
     Deregister: instance_commands.deregister,
     ReapCheck: instance_commands.reap_check,
     Attach: leases.attach,

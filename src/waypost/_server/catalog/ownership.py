@@ -34,6 +34,7 @@ from waypost._protocol.commands import (
     Refused,
     Register,
     RegisterChecked,
+    SetRouting,
     Transact,
 )
 from waypost._protocol.health_checks import Check
@@ -41,7 +42,14 @@ from waypost._protocol.identities import OPERATOR, covers
 from waypost._protocol.versions import V3
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES
-from waypost._server.catalog.tables.ownership import NODE, OwnerTable, Share, Thing, override_thing
+from waypost._server.catalog.tables.ownership import (
+    NODE,
+    ROUTING,
+    OwnerTable,
+    Share,
+    Thing,
+    override_thing,
+)
 from waypost.model import Instance
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
@@ -215,6 +223,12 @@ def _charges(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share
             share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_thing(key): share}
+        case SetRouting(service, rule) if rule is not None:
+            before = catalog.routing(service)
+            # Pausing or aborting a rollout must succeed even if the identity has reached its quota.
+            if rule.rollout and before and before.rollout and before.rollout.is_active:
+                return {}
+            return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + len(_encode(command)))}
         case OpenLockSession():
             size = _LOCK_SESSION_BYTES + len(_encode(command))
             return {(LOCK_SESSION, command.id): Share(name, bytes=size)}

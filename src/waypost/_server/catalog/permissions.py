@@ -38,6 +38,7 @@ from waypost._protocol.commands import (
     RegisterChecked,
     ReportCheck,
     SetHealth,
+    SetRouting,
     Transact,
 )
 from waypost._protocol.health_checks import NodeName, alias_target
@@ -146,6 +147,7 @@ _ACTIONS: Final[dict[type[Command | Operation], str]] = {
     Deregister: "deregister instances of {}",
     SetHealth: "change the health of {}",
     Override: "override the weight, state or metadata of {}",
+    SetRouting: "split the traffic of {}",
     Attach: "open or renew this session",
     Detach: "end this session",
     PutCheck: "set the health checks of {}",
@@ -348,6 +350,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], b
     Deregister: lambda who, command: _may_change(who.grants, command.service),
     SetHealth: lambda who, command: _may_change(who.grants, command.service),
     Override: _may_override,
+    SetRouting: lambda who, command: covers(who.grants.operate, command.service),
     Attach: lambda who, command: _may_use_session(who, command.session),
     Detach: _may_end_session,
     PutCheck: _may_set_check,

@@ -29,6 +29,8 @@ payload is a positional MessagePack array whose first element is the frame kind:
     9 Arrivals  [9, [[node, [revision, [service, ...]]], ...]]
     33 Layers   [33, [[[service, id], [operator's values, provider's values or nil]], ...]]
     34 Gone     [34, [[[service, id], time at which the overridden instance was removed], ...]]
+    35 Rules    [35, [[service, routing rule], ...]]
+    36 Rerouted [36, floor revision, floor time, [change to a routing rule, ...]]
     32 Mark     [32, revision at which windows last expired]
 
 The frames appear in this order:
@@ -38,8 +40,8 @@ The frames appear in this order:
 3. Keyspace, Rows (lock sessions first) and Pairs (sorted by key), if the keyspace was ever used.
 4. Sessions, Windows, Bulk, and Mark if windows have ever expired.
 5. Records. A large service spans consecutive frames, and the first one lists its orphans.
-6. Checked, Checks, Nodes, Revisions, Arrivals, Layers and Gone.
-7. The history, which consists of Block frames and one Latest.
+6. Checked, Checks, Nodes, Revisions, Arrivals, Layers, Gone and Rules.
+7. The history, which consists of Rerouted and Block frames and one Latest.
 
 At cluster version 1, a snapshot has version 7 and no Version frame, so that older builds can load
 it.
@@ -65,6 +67,7 @@ import msgspec
 from waypost._protocol.commands import Outcome, Refused
 from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.versions import NEWEST, V1
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
@@ -80,6 +83,7 @@ from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.tables.nodes import Arrivals
 from waypost._server.catalog.tables.overrides import Layer
 from waypost._server.catalog.tables.ownership import Share, Thing
+from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost._server.catalog.tables.trust import Trust
@@ -209,6 +213,16 @@ class _Gone(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
     rows: list[tuple[InstanceKey, int]]
 
 
+class _Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
+    rows: list[tuple[ServiceName, RoutingRule]]
+
+
+class _Rerouted(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
+    floor: Revision
+    floor_ms: int
+    changes: list[RuleChange]
+
+
 class _Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """The header of the key-value section, with its revisions, row counts and events."""
 
@@ -262,7 +276,9 @@ class _Version(msgspec.Struct, frozen=True, array_like=True, tag=24, omit_defaul
     wall_ms: int = 0
 
 
-_CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone
+_CheckFrame = (
+    _Checked | _NodeChecks | _Nodes | _CheckRevisions | _Arrivals | _Layers | _Gone | _Rules
+)
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Owned
 _Payload = (
@@ -277,6 +293,7 @@ _Payload = (
     | _AccessFrame
     | _HistoryBlock
     | _LatestChanges
+    | _Rerouted
     | _Version
 )
 _encoder = msgspec.msgpack.Encoder()
@@ -370,7 +387,8 @@ def _captured(
     arrivals = nodes.arrivals.copy()
     layers, gone = catalog.overrides.layers.copy(), catalog.overrides.gone.copy()
     check_rows = len(checked) + len(of_nodes) + len(entries) + len(revisions) + len(arrivals)
-    check_rows += len(layers) + len(gone)
+    rules = catalog.routing_rules.copy()
+    check_rows += len(layers) + len(gone) + len(rules)
     head = _SnapshotHead(
         MAGIC,
         version,
@@ -398,8 +416,15 @@ def _captured(
         map(_Arrivals, _batches(arrivals.items())),
         map(_Layers, _batches(layers.items(), _CHECKED_PER_FRAME)),
         map(_Gone, _batches(gone.items())),
+        map(_Rules, _batches(rules.items(), _CHECKED_PER_FRAME)),
+        _rerouted_frames(catalog.rule_history) if with_history else (),
         _history_frames(catalog.history) if with_history else (),
     )
+
+
+def _rerouted_frames(history: RuleHistory) -> Iterable[_Payload]:
+    floor, floor_ms = history.floor, history.floor_ms
+    return (_Rerouted(floor, floor_ms, some) for some in _batches(list(history.changes)))
 
 
 def _history_frames(history: History) -> Iterable[_Payload]:
@@ -616,6 +641,8 @@ class _Loader:
             case _Owned():
                 for thing, share in payload.rows:
                     catalog.owners.put(thing, share)
+            case _Rerouted():
+                self._take_rerouted(payload)
             case _HistoryBlock():
                 catalog.history.add_block(payload.block)
             case _LatestChanges():
@@ -680,6 +707,12 @@ class _Loader:
                 f"to {NEWEST}. Upgrade Waypost."
             )
         self._catalog.version = version
+
+    def _take_rerouted(self, payload: _Rerouted) -> None:
+        history = self._catalog.rule_history
+        history.floor, history.floor_ms = payload.floor, payload.floor_ms
+        for change in payload.changes:
+            history.add(change)
 
     def _take_sessions(self, payload: _Sessions) -> None:
         sessions = self._catalog.sessions
@@ -752,6 +785,8 @@ class _Loader:
                 self._catalog.overrides.layers.update(payload.rows)
             case _Gone():
                 self._catalog.overrides.gone.update(payload.rows)
+            case _Rules():
+                self._catalog.routing_rules.update(payload.rows)
 
     def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
         keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions

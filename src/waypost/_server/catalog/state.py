@@ -7,6 +7,7 @@ import msgspec
 from waypost._protocol.commands import ActFor, Command, Outcome, ReportSilence
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode, covers
+from waypost._protocol.routing import RoutingRule
 from waypost._protocol.versions import NEWEST, V3
 from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
@@ -21,6 +22,7 @@ from waypost._server.catalog.tables.lock_sessions import LockSessionTable
 from waypost._server.catalog.tables.nodes import NodeTable
 from waypost._server.catalog.tables.overrides import OverrideTable
 from waypost._server.catalog.tables.ownership import OwnerTable
+from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable, key_of
 from waypost._server.catalog.tables.sessions import Session, SessionTable, held_by
 from waypost._server.catalog.tables.trust import Trust
@@ -52,7 +54,9 @@ class Applied(msgspec.Struct):
     entry: EntryChanges = msgspec.field(default_factory=EntryChanges)
     """The instance changes, which are sent to watchers and added to the history."""
     changed: dict[ServiceName, None] = {}
-    """The services whose instances changed."""
+    """The services whose instances or routing rules changed."""
+    rerouted: list[ServiceName] = []
+    """The services whose routing rules changed."""
     repeated: dict[int, Revision] = {}
     """A map from each duplicate write's position in the batch to its original revision."""
     touched: Touched | None = None
@@ -76,7 +80,7 @@ class Applied(msgspec.Struct):
     Each item holds the instance's previous record and its new incarnation number.
     """
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
-    """The writes that were made on behalf of an identity, with their outcomes."""
+    """The writes that were made on behalf of an identity or that a node made to a routing rule."""
     has_new_access: bool = False
     """Whether the identities, the security mode or the trusted nodes changed."""
 
@@ -123,6 +127,8 @@ class Catalog:
         self.checks = CheckTable()
         self.nodes = NodeTable()
         self.overrides = OverrideTable()
+        self.routing_rules: dict[ServiceName, RoutingRule] = {}
+        self.rule_history = RuleHistory()
         self.keys = KeyTable()
         self.lock_sessions = LockSessionTable()
         self.events = EventLog()
@@ -183,6 +189,10 @@ class Catalog:
         The result is a live view that is valid until the next log entry is applied.
         """
         return self.services.by_name.get(name)
+
+    def routing(self, name: ServiceName) -> RoutingRule | None:
+        """Return a service's routing rule, which may exist while the service has no instances."""
+        return self.routing_rules.get(name)
 
     def service_names(self) -> list[ServiceName]:
         """Return the sorted names of all services that have instances."""

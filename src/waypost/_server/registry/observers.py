@@ -47,15 +47,16 @@ class Observers:
             for listener in self.on_services_changed:
                 listener(applied.changed)
             self.consumers.note_emptied(applied, catalog)
-            self.watches.publish(applied.entry)
+            self.watches.publish(applied.entry, applied.rerouted)
         self.check_events.applied(index, applied, catalog)
         if applied.touched is not None:
             self.key_waits.publish(applied.touched)
 
     def restored(self, before: Catalog, catalog: Catalog) -> None:
         """Switch to a catalog from a snapshot, and bring all watchers up to date."""
+        names = {*before.services.by_name, *catalog.services.by_name}
         for listener in self.on_services_changed:
-            listener({*before.services.by_name, *catalog.services.by_name})
+            listener({*names, *before.routing_rules, *catalog.routing_rules})
         self.responses.replace(catalog)
         self.watches.replace(catalog)
         self.check_events.restored(catalog)

@@ -9,6 +9,7 @@ import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.identities import Grants
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.limits import Usage
@@ -38,10 +39,27 @@ class NativeWatch:
     It receives updates from a ``ReadView`` and sends them to the client as frames.
     """
 
-    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "reads", "size", "watcher")
+    __slots__ = (
+        "_connection",
+        "_id",
+        "_rule",
+        "_ruled",
+        "_unsent",
+        "consumer",
+        "grants",
+        "reads",
+        "size",
+        "watcher",
+    )
 
-    def __init__(self, connection: "NativeConnection", watch_id: int, reads: ReadView) -> None:
+    def __init__(
+        self, connection: "NativeConnection", watch_id: int, reads: ReadView, ruled: str = ""
+    ) -> None:
+        """Create a watch. ``ruled`` is the service whose routing rule the client wants, if any."""
         self._connection = connection
+        self._ruled = ruled
+        self._rule: RoutingRule | msgspec.UnsetType | None = msgspec.UNSET
+        """The rule that was sent last."""
         self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
@@ -66,6 +84,7 @@ class NativeWatch:
         return self._unsent is not None or self.watcher.is_lagging
 
     def send_snapshot(self, revision: int, records: Records) -> None:
+        self._send_rule(revision)
         self._unsent = revision, len(records), records.rows()
         self.send_next_part()
 
@@ -95,6 +114,10 @@ class NativeWatch:
 
         The encoded batch is cached and shared by all connections.
         """
+        if not batch.changes:
+            self.send_bookmark(batch.revision)
+            return
+        self._send_rule(batch.revision)
         body = batch.encoded.get("native")
         if body is None:
             body = wire.encode((batch.revision, list(map(wire.without_empty_end, batch.changes))))
@@ -102,7 +125,20 @@ class NativeWatch:
         self._connection.send(wire.CHANGES, self._id, body)
 
     def send_bookmark(self, revision: int) -> None:
+        self._send_rule(revision)
         self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
+
+    def _send_rule(self, revision: int) -> None:
+        """Send the current rule ahead of the event for ``revision``, unless the client has it.
+
+        A client that is ahead of this node keeps its own rule, which may be newer.
+        """
+        if self._ruled and revision <= self.reads.revision:
+            catalog = self.reads.catalog
+            rule = catalog.routing(self._ruled) if catalog.shows(self._ruled) else None
+            if rule is not self._rule:
+                self._rule = rule
+                self._connection.send(wire.RULE, self._id, wire.encode(rule))
 
     def send_weights(self, body: bytes) -> None:
         if not self.is_slow:
@@ -172,7 +208,8 @@ class NativeWatches:
         usage = self._usage = None if principal is None else principal.usage
         size = len(service.encode())
         self._connection.client_info.hold_watch(usage, size)
-        native = NativeWatch(self._connection, watch_id, reads.across_sites())
+        ruled = service if watch.rule else ""
+        native = NativeWatch(self._connection, watch_id, reads.across_sites(), ruled)
         self._open[watch_id], native.size = native, size
         if limited is not None and is_partial:
             native.grants = limited.identity.grants

@@ -189,7 +189,7 @@ class XdsStreams:
         self._begin_round()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        self._touch(change.record.instance.service for change in batch.changes)
+        self._touch([*batch.rerouted, *(each.record.instance.service for each in batch.changes)])
 
     def _touch(self, names: Iterable[ServiceName]) -> None:
         services = dict.fromkeys(names)

@@ -17,6 +17,7 @@ from waypost._protocol.commands import (
     ReportSilence,
     RevokeIdentity,
     SetAccess,
+    SetRouting,
     Suspect,
     Sweep,
 )
@@ -25,7 +26,17 @@ from waypost.errors import Denied
 from waypost.model import Revision
 
 _INTERNAL_COMMANDS: Final = frozenset(
-    (Suspect, Expire, Sweep, ReportSilence, ReapCheck, ReportCheck, ExpireCredentials, RaiseVersion)
+    (
+        Suspect,
+        Expire,
+        Sweep,
+        ReportSilence,
+        ReapCheck,
+        ReportCheck,
+        ExpireCredentials,
+        RaiseVersion,
+        SetRouting,
+    )
 )
 """The commands that nodes issue internally, without an identity."""
 _ADMIN_COMMANDS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))

@@ -18,6 +18,7 @@ identified by (kind, id).
 NODE: Final = "\0node"
 """The kind of a node, whose usage includes its entry and its own checks."""
 OVERRIDE: Final = "\0override"
+ROUTING: Final = "\0routing"
 
 
 def override_thing(key: InstanceKey) -> Thing:

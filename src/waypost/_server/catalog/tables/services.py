@@ -34,7 +34,7 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         self.name = name
         self.rows: dict[InstanceId, Row] = {}
         self.revision: Revision = 0
-        """The revision of the latest change to any of the instances, including removals."""
+        """The revision of the latest change to the instances or the rule, including removals."""
         self.orphans: dict[InstanceId, bool] = {}
         self.bucket: Bucket | None = None
         """The service's remaining eviction budget. None means a full budget."""
@@ -152,6 +152,12 @@ class ServiceTable:
         if not service.rows:
             del self.by_name[service.name]
         self.changes.append((service.name, "down", self.author, pack(last)))
+
+    def touch(self, name: ServiceName, revision: Revision) -> None:
+        """Record a change that affects a service but none of its records."""
+        if (service := self.by_name.get(name)) is not None:
+            self._begin_change(service, revision)
+        self.changed[name] = None
 
     def take_evictions(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
         """Return how many of the ``wanted`` evictions the service's rate limit allows now.

@@ -85,7 +85,8 @@ class Consumers:
         """
 
     def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
-        if emptied := list(filterfalse(catalog.services.by_name.__contains__, applied.changed)):
+        changed = applied.entry.services() if applied.rerouted else applied.changed
+        if emptied := list(filterfalse(catalog.services.by_name.__contains__, changed)):
             protocols = {
                 service: author.protocol for service, _, author, _ in applied.entry.changes
             }

@@ -67,6 +67,7 @@ from waypost._server.registry.operations.incarnations import (
 from waypost._server.registry.operations.keys import KeyOperations
 from waypost._server.registry.operations.overrides import OverrideOperations
 from waypost._server.registry.operations.reachability import Reachability
+from waypost._server.registry.operations.routing import RoutingOperations
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
@@ -135,6 +136,7 @@ class NodeRegistry:
         self.put_node, self.drop_node = checks.put_node, checks.drop_node
         self.agents = AgentOperations(node, checks, self.write, partial(write_for, node, None))
         self.overrides = OverrideOperations(node, self.write, self.withdraw, self._visible)
+        self.routing = RoutingOperations(node, self.write, self._visible)
         self.keys = KeyOperations(node, self.write, self._visible)
         self.diagnostics = Diagnostics(node, self._visible)
 

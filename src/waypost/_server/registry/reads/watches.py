@@ -47,16 +47,22 @@ This is about 1,000 changes, which the slowest API decodes and encodes in about 
 class ChangeBatch:
     """The changes that one or more consecutive log entries made to the watched services."""
 
-    __slots__ = ("changes", "encoded", "revision")
+    __slots__ = ("changes", "encoded", "rerouted", "revision")
 
-    def __init__(self, revision: int, changes: list[Change]) -> None:
+    def __init__(
+        self, revision: int, changes: list[Change], rerouted: Collection[ServiceName] = ()
+    ) -> None:
         self.revision = revision
         self.changes = changes
+        """The changes to instances. The list is empty if only routing rules changed."""
+        self.rerouted = rerouted
+        """The services whose routing rules changed. The catalog has their current rules."""
         self.encoded: dict[str, Any] = {}
 
     def anonymous(self) -> "ChangeBatch":
         """Return a copy of the batch in which the author (``by``) of each change is removed."""
-        return ChangeBatch(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
+        changes = [replace(c, by="") if c.by else c for c in self.changes]
+        return ChangeBatch(self.revision, changes, self.rerouted)
 
 
 class Reader(Protocol):
@@ -218,7 +224,7 @@ class Watches:
             barrier.waiting.discard(watcher)
         self._release()
 
-    def publish(self, entry: EntryChanges) -> None:
+    def publish(self, entry: EntryChanges, rerouted: Collection[ServiceName] = ()) -> None:
         """Send an entry's changes to their watchers. Unwatched changes are not decoded."""
         clients, internal = self._by_service, self._internal
         if not clients and not internal:
@@ -226,13 +232,13 @@ class Watches:
         is_all_watched = ALL in clients or ALL in internal
         names = ChainMap(clients, internal) if internal else clients
         watched = entry.unpacked(None if is_all_watched else names)
-        changed: dict[str, list[Change]] = {}
+        changed: dict[str, list[Change]] = {service: [] for service in rerouted}
         for change in watched:
             changed.setdefault(change.record.instance.service, []).append(change)
         batches = {
-            service: ChangeBatch(entry.revision, changes)
+            service: ChangeBatch(entry.revision, changes, _among(rerouted, service))
             for service, changes in (changed | {ALL: watched}).items()
-            if changes and service in names
+            if (changes or rerouted) and service in names
         }
         for service, batch in batches.items():
             for watcher in list(internal.get(service, ())):
@@ -250,7 +256,8 @@ class Watches:
             while batches := self._next_round[service]:
                 self._next_round[service] = []
                 changes = [change for each in batches for change in each.changes]
-                batch = ChangeBatch(batches[-1].revision, changes)
+                rerouted = {name for each in batches for name in each.rerouted}
+                batch = ChangeBatch(batches[-1].revision, changes, rerouted)
                 anonymous = batch.anonymous()
                 for watcher in list(self._by_service.get(service, ())):
                     yield
@@ -345,7 +352,8 @@ class Watches:
         until = self._end_of_step(watcher)
         service = watcher.service
         changes = None if until is None else self._catalog.since(service, watcher.sent, until)
-        if until is None or changes is None:
+        rerouted = self._catalog.rule_history.services_after(watcher.sent)
+        if until is None or changes is None or rerouted is None:
             self._send_snapshot(watcher)
             return
         latest = _coalesced(changes)
@@ -353,8 +361,8 @@ class Watches:
             self._send_snapshot(watcher)
             return
         watcher.sent = until
-        if latest:
-            batch = ChangeBatch(watcher.sent, latest)
+        batch = ChangeBatch(until, latest, _among(rerouted, service))
+        if latest or batch.rerouted:
             watcher.reader.send_changes(batch if watcher.sees_by else batch.anonymous())
         else:
             watcher.reader.send_bookmark(watcher.sent)
@@ -390,6 +398,13 @@ class Watches:
         for barrier in list(self._barriers):
             if not barrier.waiting and not barrier.done.done():
                 barrier.done.set_result(None)
+
+
+def _among(services: Collection[ServiceName], watched: str) -> Collection[ServiceName]:
+    """Return the services that a watch covers."""
+    if watched == ALL:
+        return services
+    return (watched,) if watched in services else ()
 
 
 def _coalesced(changes: list[Change]) -> list[Change]:

@@ -8,6 +8,7 @@ from itertools import chain
 
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import AuthMode
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.registry.reads.catalog_reader import (
@@ -43,6 +44,16 @@ class MergedCatalog:
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         return self._lookups.find(name).instances
+
+    def routing(self, name: ServiceName) -> RoutingRule | None:
+        """Return the local rule, or None for a name such as ``orders.b`` that selects another site.
+
+        The local rule also applies while the service has failed over. Rules are never copied.
+        """
+        found = self._lookups.find(name)
+        # A qualified name without instances may be visible to a client that cannot see the service.
+        is_local = found.includes_here and (found.instances or found.service == name)
+        return self._here().routing(found.service) if is_local else None
 
     def service_names(self) -> list[ServiceName]:
         elsewhere = (site.catalog.services.by_name for site in self._lookups.sites.values())

@@ -200,7 +200,8 @@ class _FilteredReader:
 
     def send_changes(self, batch: ChangeBatch) -> None:
         changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
+        rerouted = list(filter(self._shows, batch.rerouted))
         # If the reader may not see any of the changes, send nothing. The reader still receives the
         # new revision with the next periodic bookmark message.
-        if changes:
-            self._reader.send_changes(ChangeBatch(batch.revision, changes))
+        if changes or rerouted:
+            self._reader.send_changes(ChangeBatch(batch.revision, changes, rerouted))

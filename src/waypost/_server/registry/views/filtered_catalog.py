@@ -17,6 +17,7 @@ from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, DropNode, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import AuthMode, Identity
+from waypost._protocol.routing import RoutingRule
 from waypost._server.catalog.permissions import denied, may, may_request
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
@@ -127,6 +128,10 @@ class FilteredCatalog:
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         self.require(name)
         return self._whole.service(name)
+
+    def routing(self, name: ServiceName) -> RoutingRule | None:
+        self.require(name)
+        return self._whole.routing(name)
 
     def service_names(self) -> list[ServiceName]:
         names = self._whole.service_names()

@@ -64,6 +64,9 @@ class Feed:
         self._wake.set()
 
     def send_changes(self, batch: ChangeBatch) -> None:
+        if not batch.changes:
+            self.send_bookmark(batch.revision)
+            return
         self._pending.append(Changes(batch.revision, batch.changes))
         self._pending_changes += len(batch.changes)
         self._wake.set()

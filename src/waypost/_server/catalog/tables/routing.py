@@ -1,0 +1,62 @@
+"""Store the recent changes to routing rules.
+
+These changes are not part of ``History``, whose format older releases must be able to read. A
+separate list also keeps a rollout visible while its instances change frequently.
+"""
+
+from collections import deque
+from itertools import takewhile
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.routing import RoutingRule
+from waypost._server.catalog.history import Author
+from waypost._server.catalog.rows import pack
+from waypost.model import Revision, ServiceName
+
+HISTORY_BYTES_MAX: Final = 1 << 20
+"""The encoded size of the retained changes. It fits about 500 rollouts with four steps each."""
+
+
+class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A change to the routing rule of a service."""
+
+    revision: Revision
+    time_ms: int
+    """The Unix time according to the leader's clock."""
+    service: ServiceName
+    author: Author
+    rule: RoutingRule | None
+    """The rule after the change, or None if it was removed."""
+
+
+class RuleHistory:
+    """The recent changes to all rules, oldest first.
+
+    Invariant: Every change after the revision ``floor`` is present.
+    """
+
+    __slots__ = ("_size", "changes", "floor", "floor_ms")
+
+    def __init__(self) -> None:
+        self.changes: deque[RuleChange] = deque()
+        self.floor: Revision = 0
+        self.floor_ms = 0
+        """The Unix time of the newest change that was dropped."""
+        self._size = 0
+
+    def add(self, change: RuleChange) -> None:
+        self.changes.append(change)
+        self._size += len(pack(change))
+        while self._size > HISTORY_BYTES_MAX:
+            oldest = self.changes.popleft()
+            self._size -= len(pack(oldest))
+            self.floor, self.floor_ms = oldest.revision, oldest.time_ms
+
+    def services_after(self, revision: Revision) -> set[ServiceName] | None:
+        """Return the services whose rules changed after a revision, or None if that is unknown."""
+        if revision < self.floor:
+            return None
+        later = takewhile(lambda change: change.revision > revision, reversed(self.changes))
+        return {change.service for change in later}
