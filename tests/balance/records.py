@@ -11,6 +11,8 @@ def record(
     suspect: bool = False,
     incarnation: int = 1,
     why: str = "",
+    version: str = "",
+    zone: str = "",
 ) -> Record:
     return Record(
         instance=Instance(
@@ -20,6 +22,8 @@ def record(
             port=8080,
             weight=weight,
             incarnation=incarnation,
+            version=version,
+            zone=zone,
         ),
         health=health,
         since_ms=0,

@@ -30,7 +30,13 @@ def refusal(pool: Pool) -> str:
 
 
 def test_the_four_policies_are_there_by_name() -> None:
-    assert sorted(POLICIES) == ["least_response_time", "random", "round_robin", "weighted"]
+    assert sorted(POLICIES) == [
+        "affinity",
+        "least_response_time",
+        "random",
+        "round_robin",
+        "weighted",
+    ]
     assert DEFAULT_POLICY in POLICIES
 
 

@@ -67,9 +67,14 @@ class RoutingRule(msgspec.Struct, frozen=True):
     def shares_among(self, available: Collection[str]) -> dict[str, float]:
         """Return each version's fraction of the calls, given the versions that can serve them.
 
-        The share of an unavailable version goes to the others in proportion. The result is empty
-        if no version with a share is available. Calls then ignore the rule, because any instance
-        is better than none.
+        The share of an unavailable version goes to the others in proportion.
+
+        Args:
+            available: The versions that have a usable instance.
+
+        Returns:
+            The fractions by version. The result is empty if no version with a share is available.
+            Calls then ignore the rule, because any instance is better than none.
         """
         shares = {
             version: share

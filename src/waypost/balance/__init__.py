@@ -1,8 +1,9 @@
 """Client-side load balancing, which picks an instance for each call and learns from the outcome.
 
-``Pool`` is the entry point. It tracks each instance as an ``Endpoint``, and combines one of four
+``Pool`` is the entry point. It tracks each instance as an ``Endpoint``, and combines one of five
 policies with latency estimates (``latency``), outlier ejection (``outliers``), rejection rates
-(``overload``) and traffic shares (``shares``). ``load_weights`` runs in the registry.
+(``overload``) and traffic shares (``shares``). A routing rule divides the instances by version
+(``versions``). ``load_weights`` runs in the registry.
 
 The package performs no I/O. Its clock and random numbers are injected, so simulations run the same
 code.
@@ -10,6 +11,7 @@ code.
 Only the names in ``__all__`` are public. The submodules are internal.
 """
 
+from waypost._protocol.routing import Rollout, RolloutState, RoutingRule
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
@@ -24,6 +26,9 @@ __all__ = [
     "Outcome",
     "PolicyName",
     "Pool",
+    "Rollout",
+    "RolloutState",
+    "RoutingRule",
     "outcome_of_grpc_code",
     "outcome_of_status",
 ]

@@ -28,6 +28,7 @@ class Endpoint:
         cost: A positive latency score, which is only meaningful relative to other costs in the same
             pool.
         share: The fraction of its normal traffic that the instance receives, from 0 to 1.
+        key_share: The same fraction for calls with an affinity key, which ignore zones.
         why: The reason why the share is reduced, or "".
         load_weight: The weight that the registry derived from load reports, where 1 is normal.
         joined_ns: The start of the current or upcoming slow start, or None if there is none.
@@ -64,6 +65,7 @@ class Endpoint:
         "is_slow",
         "is_unmeasured",
         "joined_ns",
+        "key_share",
         "known_until_s",
         "last_failure_ns",
         "last_ns",
@@ -96,7 +98,7 @@ class Endpoint:
         self.waited_ns = 0
         self.sampled_at_ns: int | None = None
         self.cost = 1.0
-        self.share = 1.0
+        self.share = self.key_share = 1.0
         self.why = ""
         self.load_weight = 1.0
         self.joined_ns: int | None = None

@@ -38,6 +38,8 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
             empty for other policies.
         candidates: All registered instances, including excluded ones.
         usual_ms: The pool's average response time, which corresponds to a slowness of 1.
+        version_share: The fraction of the calls that the chosen instance's version receives, or
+            None if no split applies. It is 0 for a pinned call to a version without a share.
     """
 
     policy: str
@@ -45,10 +47,13 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     compared: tuple[Candidate, ...]
     candidates: tuple[Candidate, ...]
     usual_ms: float = 0.0
+    version_share: float | None = None
 
     def __str__(self) -> str:
         chosen = "none" if self.chosen is None else f"{self.chosen.id} at {self.chosen.address}"
         parts = [f"{self.policy} picked {chosen} out of {len(self.candidates)}"]
+        if self.version_share is not None:
+            parts.append(f"its version gets {100 * self.version_share:.3g}% of the calls")
         parts += [
             f"compared {each.id} ({each.in_flight} in flight, slowness {each.slowness:.2f}, load "
             f"weight {each.load_weight:.2f})"

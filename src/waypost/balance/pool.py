@@ -1,32 +1,41 @@
 """The pool, which picks an instance of one service for each call.
 
 ``replace`` filters out drained, unhealthy and suspect instances ahead of time, so ``pick`` only has
-to choose. A pick never reads the clock. Time-dependent state, such as ejections and slow start, is
-updated when a call ends.
+to choose. A pick without a key never reads the clock. Time-dependent state, such as ejections and
+slow start, is updated when a call ends.
+
+If the service has a routing rule, a pick first chooses the version (``versions``), and the policy
+then chooses within that version's group of instances (``group``).
 """
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NoReturn
 
 from waypost._protocol.host_port import join_host_port
+from waypost._protocol.routing import RoutingRule
 from waypost.balance import outliers, overload
+from waypost.balance.affinity import Affinity, Key, digest_of
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
+from waypost.balance.group import Group, sample_of
 from waypost.balance.latency import PATIENCE, Latency
 from waypost.balance.least_response_time import LeastResponseTime
 from waypost.balance.outcome import Outcome
 from waypost.balance.policy import Policy, Rng
 from waypost.balance.random import Random
-from waypost.balance.refusal import why_none
+from waypost.balance.refusal import why_none, why_not_pinned
 from waypost.balance.round_robin import RoundRobin
-from waypost.balance.shares import NEVER, SLOW_START_NS, assign_shares
+from waypost.balance.shares import NEVER, SLOW_START_NS
+from waypost.balance.split import golden_sequence
+from waypost.balance.versions import Versions
 from waypost.balance.weighted import Weighted
 from waypost.errors import Invalid, NoInstance, did_you_mean
 from waypost.model import InstanceId, Record, ServiceName, resolvable
 
-PolicyName = Literal["least_response_time", "random", "round_robin", "weighted"]
+PolicyName = Literal["affinity", "least_response_time", "random", "round_robin", "weighted"]
 """The name of a load-balancing policy."""
 POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
+    "affinity": LeastResponseTime,  # This policy picks for the calls that have no key.
     "least_response_time": LeastResponseTime,
     "random": Random,
     "round_robin": RoundRobin,
@@ -47,16 +56,6 @@ KNOWN_S = 0.03
 After a fast, successful call, further fast calls to the same instance are not recorded for this
 long. Such calls would barely change the latency estimates, and skipping them reduces the overhead
 per call.
-"""
-SCANNED_MAX = 64
-"""The maximum pool size at which all instances are considered for a retry.
-
-In larger pools, only a random sample is considered, which keeps retries cheap.
-"""
-SAMPLE_SIZE = 16
-"""The number of instances that are sampled for retries and outlier detection in large pools.
-
-Sampling keeps the cost of these operations independent of the pool size.
 """
 _SPILL_WEIGHT = 0.3
 """The minimum load weight after an instance with a higher weight has rejected a call.
@@ -88,6 +87,9 @@ class Pool:
     Attributes:
         endpoints: The pickable endpoints, sorted by id. An instance keeps the same ``Endpoint``
             while it is registered with the same incarnation.
+        serving: The endpoints that a call can reach unless it is pinned. These are all endpoints,
+            except those whose version has no share.
+        allows_pinning: Whether the routing rule lets a call select its version.
         on_ejected: A callback that receives each endpoint when it is ejected.
         pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
             replaced whenever the pool changes.
@@ -108,8 +110,8 @@ class Pool:
         """Create an empty pool.
 
         Args:
-            policy: The load-balancing policy: "least_response_time", "random", "round_robin" or
-                "weighted".
+            policy: The load-balancing policy: "least_response_time", "affinity", "random",
+                "round_robin" or "weighted".
             random: A function that returns a uniform random number in [0, 1).
             clock: A monotonic clock in nanoseconds, such as ``time.monotonic_ns``.
             service: The service name to use in error messages.
@@ -121,7 +123,6 @@ class Pool:
             Invalid: The policy is unknown.
         """
         validate_policy(policy)
-        self._policy = POLICIES[policy](random)
         self._random = random
         self._service = service
         self._policy_name, self._zone, self._panics = policy, zone, panic
@@ -134,16 +135,31 @@ class Pool:
         self._shared_ns = 0
         """The time at which the shares were last updated."""
         self._due_ns = self._weights_end_ns = NEVER
-        self._expected: list[Endpoint] = []
+        self._whole = self._new_group()
+        """All instances. The group is used only while no split applies."""
+        self._groups: dict[str, Group] = {}
+        """The instances of each healthy version, if there is a rule."""
+        self._rule: RoutingRule | None = None
+        self._points: Iterator[int] | None = None
+        self._versions: Versions | None = None
+        """The split, or None if there is no rule or no version with a share is healthy."""
         self._preferred: tuple[Endpoint, ...] = ()
         self.on_ejected: Callable[[Endpoint], None] = lambda _: None
         self._latency = Latency(clock)
         self._known: dict[InstanceId, Endpoint] = {}
         self.endpoints: tuple[Endpoint, ...] = ()
+        self.serving = self.endpoints
+        self.allows_pinning = False
         self.pick_now = self._refuse
         self._why_none = why_none(service, ())
 
-    def replace(self, records: Iterable[Record], *, excluded: int = 0) -> None:
+    def _new_group(self) -> Group:
+        affinity = Affinity(self._clock) if self._policy_name == "affinity" else None
+        return Group(POLICIES[self._policy_name](self._random), affinity, self._random)
+
+    def replace(
+        self, records: Iterable[Record], *, excluded: int = 0, rule: RoutingRule | None = None
+    ) -> None:
         """Replace the instances of the pool, and keep the statistics of those that remain.
 
         Args:
@@ -151,17 +167,18 @@ class Pool:
                 unique.
             excluded: The number of instances that the caller's filters left out of ``records``.
                 It is only used to explain why the pool is empty.
+            rule: The service's routing rule, which splits the calls between versions.
         """
         records = sorted(records, key=lambda record: record.instance.id)
         known = {record.instance.id: self._endpoint_of(record) for record in records}
         assert len(known) == len(records), "Instance ids must be unique within a pool."
         self._known = known
-        self._expected = [each for each in known.values() if _should_serve(each.record)]
+        expected = [each for each in known.values() if _should_serve(each.record)]
         before = set(self.endpoints)
         self.endpoints = tuple(known[record.instance.id] for record in resolvable(records))
-        critical = [each for each in self._expected if each.record.health == "critical"]
-        if self._panics and 2 * len(critical) > len(self._expected):
-            self.endpoints = tuple(self._expected)
+        critical = [each for each in expected if each.record.health == "critical"]
+        if self._panics and 2 * len(critical) > len(expected):
+            self.endpoints = tuple(expected)
         now_ns = self._clock()
         # Apply slow start only if this consumer has been making calls for a while. A new or idle
         # consumer cannot distinguish instances that just started from established instances.
@@ -171,7 +188,21 @@ class Pool:
                 endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
         if not self.endpoints:
             self._why_none = why_none(self._service, records, excluded)
-        self._share_out(now_ns)
+        self._whole.endpoints, self._whole.expected = self.endpoints, expected
+        self._rule = rule
+        self._share_out(now_ns, self._by_version(expected) if rule else {})
+
+    def _by_version(self, expected: Sequence[Endpoint]) -> dict[str, Group]:
+        healthy = set(self.endpoints)
+        members: dict[str, list[Endpoint]] = {}
+        for endpoint in expected:
+            members.setdefault(endpoint.instance.version, []).append(endpoint)
+        groups: dict[str, Group] = {}
+        for version, some in members.items():
+            if endpoints := tuple(each for each in some if each in healthy):
+                group = groups[version] = self._groups.get(version) or self._new_group()
+                group.endpoints, group.expected = endpoints, some
+        return groups
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:
         """Apply the load weights from the registry. They expire after 30 seconds.
@@ -185,54 +216,121 @@ class Pool:
         self._due_ns = min(self._due_ns, self._weights_end_ns)
         for endpoint in self._known.values():
             endpoint.load_weight = max(weights.get(endpoint.id, 1.0), lightest)
-        if self._preferred and isinstance(self._policy, LeastResponseTime):
-            self._policy.replace(self._preferred)
+        for group in self._groups.values() if self._versions else (self._whole,):
+            if group.preferred and isinstance(group.policy, LeastResponseTime):
+                group.policy.replace(group.preferred)
 
-    def _share_out(self, now_ns: int) -> None:
+    def _share_out(self, now_ns: int, groups: dict[str, Group] | None = None) -> None:
+        """Update the shares, and only then publish the groups to threads that are picking."""
         if now_ns >= self._weights_end_ns:
             self.weigh({})
-        due_ns = assign_shares(self.endpoints, self._expected, self._zone, now_ns)
-        self._shared_ns, self._due_ns = now_ns, min(due_ns, self._weights_end_ns)
-        self._preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)
-        self._latency.replace(self._preferred)
-        if self._preferred:
-            self._policy.replace(self._preferred)
-        self.pick_now = self._policy.pick if self._preferred else self._refuse
+        groups, rule = self._groups if groups is None else groups, self._rule
+        dues_ns = [group.share_out(self._zone, now_ns) for group in groups.values()]
+        if rule and (shares := rule.shares_among(groups)):
+            self._points = self._points or golden_sequence(self._random)
+            self._versions = versions = Versions(rule, groups, self._points, now_ns)
+            self.pick_now = versions.pick
+            for endpoint in (each for v in versions.ejected for each in groups[v].endpoints):
+                endpoint.why = f"ejected because {endpoint.why_ejected}"
+            self.serving = tuple(each for each in self.endpoints if each.instance.version in shares)
+            self._preferred = tuple(e for v in versions.split.shares for e in groups[v].preferred)
+            self._latency.replace(tuple(e for group in groups.values() for e in group.preferred))
+        else:
+            dues_ns.append(self._whole.share_out(self._zone, now_ns))
+            self._versions, self.serving = None, self.endpoints
+            self._preferred = self._whole.preferred
+            self._latency.replace(self._preferred)
+            self.pick_now = self._whole.policy.pick if self._preferred else self._refuse
+        self._groups, self.allows_pinning = groups, rule is not None and rule.allows_pinning
+        self._shared_ns, self._due_ns = now_ns, min(*dues_ns, self._weights_end_ns)
 
-    def pick(self) -> Endpoint:
+    def pick(self, key: Key | None = None, version: str = "") -> Endpoint:
         """Pick the instance for a new call.
+
+        Args:
+            key: The affinity key. Calls with the same key go to the same instance.
+            version: The version to pin the call to. It is ignored unless ``allows_pinning`` is set.
 
         Returns:
             The chosen endpoint.
 
         Raises:
             NoInstance: No instance is available. The message explains why.
+            Invalid: A key was passed, but the policy is not "affinity".
         """
-        return self.pick_now()
+        if key is None and not version:
+            return self.pick_now()
+        digest = self._digest(key)
+        return self._first_group(digest, version).pick(digest, self._latency.usual_ns)
 
-    def pick_except(self, tried: Container[InstanceId]) -> Endpoint:
+    def pick_except(
+        self,
+        tried: Collection[InstanceId],
+        key: Key | None = None,
+        version: str = "",
+        *,
+        avoided: frozenset[InstanceId] = frozenset(),
+    ) -> Endpoint:
         """Pick an instance for a retry. Ejected instances are used only as a last resort.
 
         Args:
-            tried: The ids of the instances that this call has already tried.
+            tried: The ids of the instances that this call has already tried. If there are none, the
+                version is chosen as for a new call.
+            key: The affinity key. The retry goes to the key's next instance.
+            version: The version to pin the call to. It is ignored unless ``allows_pinning`` is set.
+            avoided: The ids of instances to use only if no other instance is left.
 
         Returns:
             An endpoint that has not been tried.
 
         Raises:
             NoInstance: No untried instance is available.
+            Invalid: A key was passed, but the policy is not "affinity".
         """
-        now_ns = self._clock()
-        not_ejected = (each for each in self.endpoints if each.returns_ns <= now_ns)
-        for some in (self._some(), self._preferred, not_ejected, self.endpoints):
-            if untried := [each for each in some if each.id not in tried]:
-                return self._policy.choose(untried)
-        if not self.endpoints:
-            self._refuse()
+        digest, versions, now_ns = self._digest(key), self._versions, self._clock()
+        if versions and tried and not (version and self.allows_pinning):
+            groups = versions.for_retry(filter(None, map(self.find, tried)), digest, self._random)
+        else:
+            groups = [self._first_group(digest, version)]
+        for skipped in (avoided.union(tried), tried) if avoided else (tried,):
+            for at_ns in (now_ns, NEVER):  # By the second time, every ejection has ended.
+                for group in groups:
+                    if endpoint := group.pick_except(skipped, digest, at_ns):
+                        return endpoint
         raise NoInstance(
-            f"This call has already tried all {len(self.endpoints)} available instances of "
-            f"{self._service}. Report the last failure, or try again later."
+            f"This call has already tried all {len(self.reachable(version))} available instances "
+            f"of {self._service}. Report the last failure, or try again later."
         )
+
+    def reachable(self, version: str = "") -> tuple[Endpoint, ...]:
+        """List the instances that the attempts of a call can go to.
+
+        Args:
+            version: The version that the call is pinned to, if any.
+
+        Returns:
+            The endpoints of that version if the rule allows pinning, or else ``serving``.
+        """
+        if not (version and self.allows_pinning):
+            return self.serving
+        group = self._groups.get(version)
+        return group.endpoints if group else ()
+
+    def _digest(self, key: Key | None) -> bytes | None:
+        if key is None:
+            return None
+        validate_keyed(self._policy_name)
+        return digest_of(key) if key or isinstance(key, int) else None
+
+    def _first_group(self, digest: bytes | None, version: str) -> Group:
+        if version and self.allows_pinning:
+            if group := self._groups.get(version):
+                return group
+            records = [each.record for each in self._known.values()]
+            raise NoInstance(why_not_pinned(self._service, version, records))
+        if versions := self._versions:
+            return versions.first(digest)
+        return self._whole if self._whole.preferred else self._refuse()
 
     def start(self, endpoint: Endpoint) -> None:
         """Record the start of a call, which must later end with ``finish`` or ``abandon``.
@@ -288,8 +386,8 @@ class Pool:
             outliers.eject(endpoint, why, now_ns, self._random())
             self._share_out(now_ns)
             self.on_ejected(endpoint)
-        elif endpoint.is_out and self._have_all_left_failed(now_ns):
-            outliers.pardon(self.endpoints, now_ns)
+        elif endpoint.is_out and self._have_all_left_failed(endpoint, now_ns):
+            outliers.pardon(self._rivals(endpoint)[0], now_ns)
             self._share_out(now_ns)
         elif now_ns >= self._due_ns:
             self._share_out(now_ns)
@@ -307,22 +405,38 @@ class Pool:
             self._served_ns = now_ns
             overload.note_acceptance(endpoint)
             outliers.note_served(endpoint)
-            has_sample = outcome == "success" and outliers.note_latency(endpoint, elapsed_ns)
-            return outliers.why_slow(endpoint, self._peers()) if has_sample else ""
+            if outcome == "success" and outliers.note_latency(endpoint, elapsed_ns):
+                return outliers.why_slow(endpoint, sample_of(self._group_of(endpoint).endpoints))
+            return ""
         failure: outliers.Failure = "unsent"
         if outcome != "failed_before_sending":
             failure = outliers.kind_of_sent_failure(elapsed_ns, PATIENCE * self._latency.usual_ns)
         outliers.note_failure(endpoint, failure, now_ns - elapsed_ns, now_ns, self._served_ns)
-        peers = self._peers()
+        peers = sample_of(self._rivals(endpoint)[0])
         for peer in peers:  # The next success of a peer is evidence, so it must be recorded.
             peer.known_until_s = 0.0
         if why := outliers.why_failing(endpoint, failure, peers):
             self._latency.penalize(endpoint)
         return why
 
-    def _have_all_left_failed(self, now_ns: int) -> bool:
-        have_failed = all(each.is_out for each in self._preferred)
-        return have_failed and any(each.returns_ns > now_ns for each in self.endpoints)
+    def _group_of(self, endpoint: Endpoint) -> Group:
+        group = self._groups.get(endpoint.instance.version) if self._versions else None
+        return group or self._whole
+
+    def _rivals(self, endpoint: Endpoint) -> tuple[Sequence[Endpoint], Sequence[Endpoint]]:
+        """Return the instances that an instance's failures are compared with, and those in use.
+
+        During a rollout, the rollout compares the versions, so the pool does not.
+        """
+        if self._versions and self._versions.is_rollout:
+            group = self._groups.get(endpoint.instance.version)
+            return (group.endpoints, group.preferred) if group else ((), ())
+        return self.serving, self._preferred
+
+    def _have_all_left_failed(self, endpoint: Endpoint, now_ns: int) -> bool:
+        rivals, left = self._rivals(endpoint)
+        have_failed = all(each.is_out for each in left)
+        return have_failed and any(each.returns_ns > now_ns for each in rivals)
 
     def find(self, instance_id: InstanceId) -> Endpoint | None:
         """Look up an instance, whether or not it can be picked.
@@ -344,17 +458,20 @@ class Pool:
         Returns:
             The state of every instance, and the instances that the policy compared.
         """
-        pickable, unit = set(self.endpoints), self._latency.unit()
+        pickable, unit, versions = set(self.endpoints), self._latency.unit(), self._versions
 
         def candidate(each: Endpoint) -> Candidate:
             share, why = (each.share, each.why) if each in pickable else (0.0, _unfit(each.record))
+            if versions and each in pickable and (why_unused := versions.why_unused(each)):
+                share, why = 0.0, why_unused
             address = join_host_port(each.instance.host, each.instance.port)
             slowness = each.cost / unit
             return Candidate(
                 each.id, address, share, why, each.in_flight, slowness, each.load_weight
             )
 
-        compared = self._policy.compared if isinstance(self._policy, LeastResponseTime) else ()
+        policy = (self._group_of(chosen) if chosen else self._whole).policy
+        compared = policy.compared if isinstance(policy, LeastResponseTime) else ()
         if chosen not in compared:  # Another thread's pick has overwritten the comparison.
             compared = ()
         sampled, known = (
@@ -367,19 +484,8 @@ class Pool:
             tuple(sampled),
             tuple(known),
             self._latency.usual_ns / 1e6,
+            versions.split.shares.get(chosen.instance.version, 0) if versions and chosen else None,
         )
-
-    def _peers(self) -> Sequence[Endpoint]:
-        """Return an evenly spaced sample of the endpoints, as a baseline for outlier detection."""
-        return self.endpoints[:: len(self.endpoints) // SAMPLE_SIZE + 1]
-
-    def _some(self) -> Sequence[Endpoint]:
-        """Return the candidate endpoints for a retry. In a large pool, return a random sample."""
-        endpoints = self._preferred
-        n = len(endpoints)
-        if n <= SCANNED_MAX:
-            return endpoints
-        return [endpoints[int(self._random() * n)] for _ in range(SAMPLE_SIZE)]
 
     def _endpoint_of(self, record: Record) -> Endpoint:
         endpoint = self._known.get(record.instance.id)
@@ -404,6 +510,15 @@ def validate_policy(policy: str) -> None:
             f"The policy option must be one of {', '.join(POLICIES)}, not {policy!r}."
             + did_you_mean(policy, POLICIES),
             field="policy",
+        )
+
+
+def validate_keyed(policy: str) -> None:
+    """Raise ``Invalid`` unless the policy uses keys."""
+    if policy != "affinity":
+        raise Invalid(
+            f"The {policy} policy does not use a key. Pass policy='affinity', or omit the key.",
+            field="key",
         )
 
 

@@ -37,7 +37,7 @@ NEVER: Final = 1 << 63
 def assign_shares(
     candidates: Sequence[Endpoint], expected: Sequence[Endpoint], zone: str, now_ns: int
 ) -> int:
-    """Set ``share`` and ``why`` on each candidate, and return the time of the next update.
+    """Set the shares and ``why`` of each candidate, and return the time of the next update.
 
     ``expected`` lists all instances that should be serving, whether or not they are healthy.
     """
@@ -73,6 +73,8 @@ def assign_shares(
     for endpoint, factor in reductions.items():
         endpoint.share, endpoint.why = endpoint.share * factor, "overloaded"
         due_ns = min(due_ns, endpoint.overloaded_until_ns)
+    for endpoint in candidates:
+        endpoint.key_share = endpoint.share
     if zone:
         _prefer_zone(usable, reductions, sum(each.instance.zone == zone for each in expected), zone)
     return due_ns

@@ -1,0 +1,90 @@
+"""A set of instances among which a policy chooses.
+
+A pool without a routing rule has one group. With a rule, each version is a group of its own, so the
+panic threshold, overload, slow start and zones never move calls from one version to another.
+"""
+
+from collections.abc import Container, Sequence
+from typing import Final
+
+from waypost.balance.affinity import Affinity
+from waypost.balance.endpoint import Endpoint
+from waypost.balance.policy import Policy, Rng
+from waypost.balance.shares import assign_shares
+from waypost.model import InstanceId
+
+SCANNED_MAX: Final = 64
+"""The maximum group size at which all instances are considered for a retry.
+
+In larger groups, only a random sample is considered, which keeps retries cheap.
+"""
+SAMPLE_SIZE: Final = 16
+"""The number of instances that are sampled for retries and outlier detection in large pools.
+
+Sampling keeps the cost of these operations independent of the pool size.
+"""
+
+
+class Group:
+    """Some instances of a service, and the state of the policy that picks among them."""
+
+    def __init__(self, policy: Policy, affinity: Affinity | None, random: Rng) -> None:
+        self.policy, self.affinity, self._random = policy, affinity, random
+        self.endpoints: tuple[Endpoint, ...] = ()
+        """The healthy instances."""
+        self.expected: Sequence[Endpoint] = ()
+        """The instances that should be serving, whether or not they are healthy."""
+        self.preferred: tuple[Endpoint, ...] = ()
+        """The instances that the policy picks from. It is empty only if ``endpoints`` is."""
+
+    def share_out(self, zone: str, now_ns: int) -> int:
+        """Update the instances' shares and the policy, and return the time of the next update."""
+        due_ns = assign_shares(self.endpoints, self.expected, zone, now_ns)
+        preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)
+        if preferred:
+            self.policy.replace(preferred)
+        if self.affinity is not None:
+            self.affinity.replace(self.endpoints)
+        self.preferred = preferred
+        return due_ns
+
+    def is_ejected(self, now_ns: int) -> bool:
+        """Return True if every instance has qualified for an ejection."""
+        return all(each.returns_ns > now_ns for each in self.endpoints)
+
+    def pick(self, digest: bytes | None, usual_ns: float) -> Endpoint:
+        """Pick the instance for a first attempt."""
+        if digest is None or self.affinity is None:
+            return self.policy.pick()
+        return self.affinity.pick(digest, usual_ns) or self.policy.pick()
+
+    def pick_except(
+        self, skipped: Container[InstanceId], digest: bytes | None, now_ns: int
+    ) -> Endpoint | None:
+        """Pick an instance that is neither skipped nor ejected at ``now_ns``, if there is one."""
+        if digest is not None and self.affinity is not None:
+            ranked = self.affinity.ranking.of(digest)
+            usable = (
+                each for each in ranked if each.id not in skipped and each.returns_ns <= now_ns
+            )
+            return next(usable, None)
+        if self.is_ejected(now_ns):
+            return None
+        not_ejected = (each for each in self.endpoints if each.returns_ns <= now_ns)
+        for some in (self._some(), self.preferred, not_ejected):
+            if untried := [each for each in some if each.id not in skipped]:
+                return self.policy.choose(untried)
+        return None
+
+    def _some(self) -> Sequence[Endpoint]:
+        """Return the candidate endpoints for a retry. In a large group, return a random sample."""
+        endpoints = self.preferred
+        n = len(endpoints)
+        if n <= SCANNED_MAX:
+            return endpoints
+        return [endpoints[int(self._random() * n)] for _ in range(SAMPLE_SIZE)]
+
+
+def sample_of(endpoints: Sequence[Endpoint]) -> Sequence[Endpoint]:
+    """Return an evenly spaced sample of the endpoints, as a baseline for outlier detection."""
+    return endpoints[:: len(endpoints) // SAMPLE_SIZE + 1]
