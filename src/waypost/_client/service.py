@@ -273,7 +273,11 @@ class LiveService:
         expired = self.live_view.last_resort.records_for(self, self._query, is_needed=not records)
         with self._lock:
             self.records = records
-            self.pool.replace(records or expired, excluded=len(registered) - len(records))
+            self.pool.replace(
+                records or expired,
+                excluded=len(registered) - len(records),
+                rule=self.live_view.rule,
+            )
             self.is_ready = self.live_view.view.source is not None
 
 
