@@ -31,7 +31,7 @@ from waypost.errors import Unavailable, WaypostError
 
 KEY_HEADER: Final = "X-Waypost-Key"
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
-_FILES: Final = re.compile(r"/|/console/[a-z_]+\.(js|css)")
+_FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")
 _TIMEOUT_S: Final = 30.0
 """The socket timeout for requests to the registry.
 

@@ -92,6 +92,15 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The number of instances in each health state, with ``suspect`` as an additional state."""
 
 
+class Failure(msgspec.Struct, frozen=True, gc=False):
+    """The reason why an instance is unhealthy."""
+
+    id: InstanceId
+    why: str
+    output: str
+    """The start of the worst check's output, or "" if no check fails or its output is hidden."""
+
+
 class MemberHealth(msgspec.Struct, frozen=True):
     """The health of one cluster node."""
 
@@ -123,3 +132,5 @@ class Overview(msgspec.Struct, frozen=True):
     matching: int
     services: list[ServiceHealth]
     """The matching services, least healthy first."""
+    failures: dict[str, Failure] = {}
+    """One unhealthy instance of each listed service that has any."""

@@ -102,7 +102,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     },
     **{
         f"GET /api/v1/{what}": [Attempt("change", f"/api/v1/{what}")]
-        for what in ("consensus", "identities", "audit")
+        for what in ("cluster", "consensus", "identities", "audit")
     },
     "GET /api/v1/snapshot": [Attempt("change", "/api/v1/snapshot")],
     **{

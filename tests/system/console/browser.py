@@ -19,6 +19,7 @@ VIEWS = (
     "history",
     "dependencies",
     "cluster",
+    "cluster?tab=consensus",
     "balancing?service=orders",
     "keys",
     "access",
@@ -76,7 +77,9 @@ def faults_of(page: Page) -> list[str]:
         const isCut = (each) => each.getBoundingClientRect().right > innerWidth
             || (each.matches("section, td, .tile, button")
                 && each.scrollWidth > each.clientWidth + 1);
-        const cut = [...document.querySelectorAll("body *")].filter(isCut);
+        // A graph scrolls, and a line of the overview ends with an ellipsis.
+        const mayBeCut = ".scroll *, .name, .name *, .notes, .notes *";
+        const cut = [...document.querySelectorAll(`body :not(${mayBeCut})`)].filter(isCut);
         const { violations } = await axe.run({ preload: false, resultTypes: ["violations"] });
         const serious = violations.filter((each) => ["serious", "critical"].includes(each.impact));
         return [

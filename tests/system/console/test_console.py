@@ -15,6 +15,13 @@ from waypost._server.config import ServerConfig
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 
+EDGES_BEHIND_BOXES = """() => {
+    const boxes = [...document.querySelectorAll(".graph rect")];
+    const isBehindBox = (edge) => Array.from({ length: edge.getTotalLength() - 4 }).some((_, at) =>
+        boxes.some((box) => box.isPointInFill(edge.getPointAtLength(at + 2))));
+    return [...document.querySelectorAll(".graph .edge")].filter(isBehindBox).length;
+}"""
+
 
 def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> None:
     with demo() as url, chromium() as page:
@@ -44,7 +51,12 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
         main = page.locator("main")
         page.goto(f"{url}#/balancing?service=orders")
         expect(main).to_contain_text("web called orders and chose orders-")
-        page.goto(f"{url}#/cluster")
+        page.goto(f"{url}#/dependencies")
+        expect(page.locator(".graph .edge")).to_have_count(5)
+        assert page.evaluate(EDGES_BEHIND_BOXES) == 0
+        page.locator(".graph a", has_text="billing").click()
+        expect(page.locator(".graph .edge")).to_have_count(1)
+        page.goto(f"{url}#/cluster?tab=consensus")
         expect(main).to_contain_text("Committed after")
         page.get_by_role("button", name="Kill the leader").click()
         expect(main).to_contain_text(
@@ -135,12 +147,47 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
         expect(page.locator("main")).to_contain_text("This instance is not currently registered")
 
 
+def test_lists_are_dense_and_paged_and_only_faults_are_red(
+    waypost_registry: TemporaryRegistry,
+) -> None:
+    url = f"http://{waypost_registry.http_address}/"
+    with waypost.connect() as registry, chromium() as page:
+        for number in range(60):
+            registry.register(f"s-{number:02}", port=1)
+        registry.register("s-59", id="broken", port=2, checks=[waypost.Check(tcp=":1")])
+        with waypost.connect() as leaving:
+            leaving.register("s-00", id="stopped", port=3)
+        rows = page.locator(".services tbody tr")
+
+        page.goto(url)
+        expect(rows.first).to_contain_text(re.compile(r"s-59.*broken: .*refused"))
+        assert page.locator(".services").bounding_box()["height"] < 50 * 30
+        stopped = page.locator("tr", has_text="stopped").first
+        expect(stopped.locator(".badge")).to_have_class("badge removed")
+        expect(stopped.locator(".badge")).to_have_css("color", "rgb(84, 96, 114)")
+        page.get_by_role("button", name="Next").click()
+        expect(rows).to_have_count(10)
+        page.get_by_label("Name").fill("s-1")
+        expect(rows.first).to_contain_text("s-10")
+        expect(page.get_by_label("Name")).to_be_focused()
+
+        page.goto(f"{url}#/service?service=s-59")
+        expect(page.locator("tr", has_text="broken").first).to_contain_text("refused")
+        page.goto(f"{url}#/history")
+        for name, count in (("Older", 1), ("Newer", 0)):
+            page.get_by_role("button", name=name).click()
+            expect(page.get_by_role("link", name="s-01", exact=True)).to_have_count(count)
+
+
 def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path)
+    cluster = ClusterProcesses(tmp_path, "--backup-dir", str(tmp_path / "backups"))
     try:
         a, b, c = cluster.start().nodes.values()
         with chromium() as page:
-            page.goto(f"http://{a.http}/")
+            page.goto(f"http://{a.http}/#/cluster")
+            for name in "abc":
+                row = page.locator("tr", has=page.get_by_text(name, exact=True))
+                expect(row).to_contain_text(re.compile(r" free of .* ms\d+ s ago"))
             expect(page.locator("main")).to_contain_text("accepted")
             expect(page.locator("#alarm")).to_be_empty()
             b.kill()

@@ -21,7 +21,7 @@ from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.node import Node
+from waypost._server.registry.node import BackupSchedule, Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import CorruptData, WaypostError
 
@@ -59,33 +59,39 @@ class ScheduledBackups:
         self._prefix = f"{node.cluster}-{node.name}-"
         self._saved_s = time.monotonic()
         """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
-        self._has_read_folder = False
+        self._has_read_folder = self._has_backup = False
         self._last_error = ""
         registry.count_also(self._metrics)
         node.problems.add(self._problems)
+        node.backup_schedule = self._schedule
 
     async def run(self) -> None:
         PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
         while True:
             try:
                 if not self._has_read_folder:
-                    self._saved_s = time.monotonic() - await asyncio.to_thread(self._age_on_disk_s)
-                    self._has_read_folder = True
+                    age_s = await asyncio.to_thread(self._age_on_disk_s)
+                    self._saved_s = time.monotonic() - (self._every_s if age_s is None else age_s)
+                    self._has_read_folder, self._has_backup = True, age_s is not None
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
                 await self._save()
-                self._saved_s, self._last_error = time.monotonic(), ""
+                self._saved_s, self._last_error, self._has_backup = time.monotonic(), "", True
             except (OSError, WaypostError) as error:
                 self._last_error = f"Could not save a backup in {self._folder}: {error}"
                 log.error("%s", self._last_error)
                 await asyncio.sleep(min(RETRY_S, self._every_s))
 
-    def _age_on_disk_s(self) -> float:
-        """Return the age of the newest backup file, or the interval if a backup is due at once.
+    def _age_on_disk_s(self) -> float | None:
+        """Return the age of the newest backup file, or None if there is none.
 
         Files that are dated in the future are ignored, because their real age is unknown.
         """
         ages_s = [time.time() - each.timestamp() for each in self._known()]
-        return min((age_s for age_s in ages_s if age_s >= 0), default=self._every_s)
+        return min((age_s for age_s in ages_s if age_s >= 0), default=None)
+
+    def _schedule(self) -> BackupSchedule:
+        age_s = time.monotonic() - self._saved_s
+        return BackupSchedule(self._every_s, age_s if self._has_backup else None)
 
     def _problems(self) -> list[NodeProblem]:
         age_s, message = time.monotonic() - self._saved_s, self._last_error

@@ -17,6 +17,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+import msgspec
+
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
@@ -57,6 +59,14 @@ class Startup(NamedTuple):
     """True if this node creates a new registry whose first log entry must enable authentication."""
     revision: Revision = 0
     """The revision that the node recovered from its data directory."""
+
+
+class BackupSchedule(msgspec.Struct, frozen=True):
+    """The state of a node's scheduled backups."""
+
+    every_s: float
+    age_s: float | None
+    """The age of the latest verified backup, or None if there is none yet."""
 
 
 class Node:
@@ -104,6 +114,7 @@ class Node:
         self.expired_instances = ExpiredInstances(lambda: self.catalog)
         self.eviction_pause = self._liveness.pause
         self.files = Files()
+        self.backup_schedule: Callable[[], BackupSchedule | None] = lambda: None
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
         self.admission = Admission()

@@ -1,6 +1,7 @@
 """Handlers for the web console's static files and its diagnostic and admin endpoints."""
 
 import asyncio
+import gzip
 from collections import deque
 from datetime import UTC, datetime
 from functools import cache
@@ -11,6 +12,7 @@ from typing import Annotated, Any, Final, get_args
 import msgspec
 
 from waypost._protocol.commands import DropKey, OperatorValues, OverrideField, PutKey
+from waypost._protocol.diagnostics import Failure
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
 from waypost._protocol.timestamps import parse_time
@@ -23,17 +25,17 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.registry.auth.principals import require_request
-from waypost._server.registry.chunking import json_array, select_in_slices
+from waypost._server.registry.chunking import cooperatively, json_array, select_in_slices
+from waypost._server.registry.diagnostics.failures import failures_of
 from waypost._server.registry.diagnostics.history import NOW_MS
-from waypost.errors import Rejected
+from waypost.errors import Invalid, Rejected
 from waypost.model import Query, Revision, validate_service
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
-"""The maximum number of keys or audit entries per response.
-
-The web console displays the whole response on one page, without pagination.
-"""
+"""The maximum number of keys, agents or audit entries per response, which keeps it small."""
+AUDIT_OFFSET_MAX: Final = 10_000
+"""The number of audit entries that can be skipped. The node holds the skipped ones in memory."""
 VALUE_BYTES_SHOWN: Final = 16_384
 """The maximum size of a value that is included in a key listing.
 
@@ -46,6 +48,10 @@ _HEADERS: Final = {
     "x-content-type-options": "nosniff",
     "cache-control": "no-cache",
 }
+_LIBRARY_HEADERS: Final = _HEADERS | {
+    "cache-control": "max-age=31536000, immutable",  # A library's file name contains its version.
+    "vary": "accept-encoding",
+}
 
 
 class PastInstances(msgspec.Struct, frozen=True):
@@ -53,6 +59,8 @@ class PastInstances(msgspec.Struct, frozen=True):
 
     instances: list[InstanceView]
     uncertain: list[str]
+    failures: list[Failure]
+    """The reasons why instances are unhealthy. The list is empty for a past time."""
 
 
 class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -127,19 +135,32 @@ class AuditResponse(msgspec.Struct, frozen=True):
 
 
 @cache
-def _files() -> dict[str, bytes]:
+def _files(folder: str) -> dict[str, bytes]:
     return {
         each.name: each.read_bytes()
-        for each in resources.files("waypost._server.api.rest").joinpath("console").iterdir()
+        for each in resources.files("waypost._server.api.rest").joinpath(folder).iterdir()
+        if each.name.rpartition(".")[2] in _TYPES
     }
+
+
+@cache
+def _packed_library(name: str) -> bytes:
+    return gzip.compress(_files("console/vendor")[name], 6)
 
 
 async def page(call: Call, body: None) -> Response:  # noqa: ARG001
     name = call.file or "index.html"
-    if name not in _files():
+    if name in _files("console"):
+        content, headers = _files("console")[name], _HEADERS
+    elif name in _files("console/vendor"):
+        content, headers = _files("console/vendor")[name], _LIBRARY_HEADERS
+        if "gzip" in call.request.headers.get("accept-encoding", ""):
+            content = await asyncio.to_thread(_packed_library, name)
+            headers = headers | {"content-encoding": "gzip"}
+    else:
         raise UnknownRoute(f"The console has no file named {name[:80]!r}. Reload the page.")
     content_type = f"{_TYPES[name.rpartition('.')[2]]}; charset=utf-8".encode()
-    return BufferedResponse.of(_files()[name], 200, content_type, encode_headers(_HEADERS))
+    return BufferedResponse.of(content, 200, content_type, encode_headers(headers))
 
 
 async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -151,7 +172,11 @@ async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     limit, name = call.query.number("limit", 50), call.query.one("name")
     return status_response(
         await registry.diagnostics.overview(
-            registry.status(), limit, name, None if query == Query("any") else query
+            registry.status(),
+            limit,
+            name,
+            None if query == Query("any") else query,
+            call.query.number("offset"),
         )
     )
 
@@ -174,13 +199,29 @@ async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
     past = await call.registry.diagnostics.service_at(call.service, at_ms)
     rows = await select_in_slices(map(pack, past.records), query)
     views = (msgspec.json.encode(instance_view(unpack(row))) for row in rows)
-    end = b'],"uncertain":%b}' % msgspec.json.encode(past.uncertain)
-    return response_of(await json_array(views, b'{"instances":[', end), b"application/json", [])
+    failures: list[Failure] = []
+    if at_ms == NOW_MS:
+        failures = [each async for each in failures_of(call.reads.catalog, call.service)]
+    middle = b'],"uncertain":%b,"failures":[' % msgspec.json.encode(past.uncertain)
+    chunks = [
+        *await json_array(views, b'{"instances":[', middle),
+        *await json_array(map(msgspec.json.encode, failures), b"", b"]}"),
+    ]
+    return response_of(chunks, b"application/json", [])
 
 
 def _time_parameter(call: Call, name: str, default_ms: int) -> int:
     text = call.query.one(name)
     return parse_time(name, text, datetime.now(UTC)) if text else default_ms
+
+
+def _limit(call: Call) -> int:
+    return min(call.query.number("limit", LISTED_MAX), LISTED_MAX)
+
+
+async def cluster(call: Call, body: None) -> Response:  # noqa: ARG001
+    offset = call.query.number("offset")
+    return status_response(await call.registry.diagnostics.cluster(offset, _limit(call)))
 
 
 async def consensus(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -236,12 +277,15 @@ async def drop_override(call: Call, body: None) -> Response:  # noqa: ARG001
 async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001
     catalog, prefix = call.reads.catalog, call.query.one("prefix")
     call.registry.note_read(prefix)
-    views: list[KeyView] = []
-    for pair in islice(catalog.keys.under(prefix), LISTED_MAX + 1):
-        text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
-        value = text if text.encode() == pair.value else None
-        views.append(KeyView(pair.key, value, len(pair.value), pair.revision, pair.holder))
-    return json_response(KeysResponse(views[:LISTED_MAX], len(views) > LISTED_MAX))
+    after, limit, views = call.query.one("after"), _limit(call), list[KeyView]()
+    async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
+        for pair in (each for each in chunk if each.key > after):
+            if len(views) == limit:
+                return json_response(KeysResponse(views, has_more=True))
+            text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
+            value = text if text.encode() == pair.value else None
+            views.append(KeyView(pair.key, value, len(pair.value), pair.revision, pair.holder))
+    return json_response(KeysResponse(views, has_more=False))
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
@@ -286,6 +330,13 @@ async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
     lines = (
         line for chunk in call.registry.identities.audit(86_400_000) for line in chunk.splitlines()
     )
-    last = await asyncio.to_thread(deque[bytes], lines, LISTED_MAX)
-    views = map(audit_line_view, reversed(last))
+    offset = call.query.number("offset")
+    if offset > AUDIT_OFFSET_MAX:
+        raise Invalid(
+            f"The offset must be at most {AUDIT_OFFSET_MAX}. Run 'waypost audit' to read older "
+            "entries.",
+            field="offset",
+        )
+    last = await asyncio.to_thread(deque[bytes], lines, offset + _limit(call))
+    views = map(audit_line_view, islice(reversed(last), offset, None))
     return response_of(await json_array(views, b'{"lines":[', b"]}"), b"application/json", [])

@@ -35,7 +35,12 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Operation, Parameter
 from waypost._server.catalog.instances import ASSIGNED_MAX
-from waypost._server.registry.diagnostics.overview import ConsensusReport, Graph, SampledCalls
+from waypost._server.registry.diagnostics.overview import (
+    ClusterReport,
+    ConsensusReport,
+    Graph,
+    SampledCalls,
+)
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
@@ -60,6 +65,7 @@ _HEALTH: Final = Parameter(
 )
 _SITE: Final = Parameter("site", "Only include results from this site, which may be a remote site.")
 _LIMIT: Final = Parameter("limit", "The approximate maximum number of results.", _REVISION)
+_OFFSET: Final = Parameter("offset", "The number of results to skip.", _REVISION)
 _TIME_FORMAT: Final = (
     "An ISO 8601 time (UTC by default), or a duration such as 2h for two hours ago."
 )
@@ -90,6 +96,7 @@ _CONSOLE_OPERATIONS: Final = (
         Overview,
         Parameter("name", "Only include services whose name contains this text."),
         _LIMIT,
+        _OFFSET,
         _HEALTH,
         *_CONDITIONS,
     ),
@@ -114,6 +121,14 @@ _CONSOLE_OPERATIONS: Final = (
         *_CONDITIONS,
     ),
     _read(
+        "/api/v1/cluster",
+        console.cluster,
+        "Get the disks, backups and problems of every node, and the agents",
+        ClusterReport,
+        _LIMIT,
+        _OFFSET,
+    ),
+    _read(
         "/api/v1/consensus", console.consensus, "Get recent elections and writes", ConsensusReport
     ),
     _read("/api/v1/graph", console.graph, "Get the service dependency graph", Graph),
@@ -130,7 +145,16 @@ _CONSOLE_OPERATIONS: Final = (
         console.IdentitiesResponse,
     ),
     _read(
-        "/api/v1/audit", console.audit, "Get the latest audit log entries", console.AuditResponse
+        "/api/v1/audit",
+        console.audit,
+        "Get the latest audit log entries",
+        console.AuditResponse,
+        _LIMIT,
+        Parameter(
+            "offset",
+            "The number of entries to skip.",
+            {**_REVISION, "maximum": console.AUDIT_OFFSET_MAX},
+        ),
     ),
     _read(
         "/api/v1/keys",
@@ -138,6 +162,8 @@ _CONSOLE_OPERATIONS: Final = (
         "List keys",
         console.KeysResponse,
         Parameter("prefix", "Only include keys with this prefix."),
+        Parameter("after", "Only include keys that sort after this key."),
+        _LIMIT,
     ),
     Operation(
         method="POST",

@@ -4,15 +4,18 @@ Collecting reports does not require a leader, so it also works during an outage.
 """
 
 import asyncio
+import shutil
 from contextlib import suppress
+from statistics import median
 from time import monotonic
 from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
-from waypost._server.registry.node import Node
+from waypost._server.registry.node import BackupSchedule, Node
 from waypost.errors import WaypostError
 
 REPORT: Final = "report on itself"
@@ -20,6 +23,28 @@ REPORT: Final = "report on itself"
 WAIT_S: Final = 0.3
 """The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
 Topic = Literal["state", "agreement", "dependencies", "calls"]
+DETAILS: Final = "details"
+"""The subject of a "state" report that includes ``NodeDetails``.
+
+It is not a topic of its own, because an older node rejects unknown topics but ignores this subject.
+"""
+_SYNCS_WITHIN_S: Final = 900
+"""The age of the disk syncs that are rated. It matches the window of the ``SlowDisk`` problem."""
+
+
+class NodeDetails(msgspec.Struct, frozen=True):
+    """The resources and problems of one node."""
+
+    uptime_s: float
+    connections: int
+    disk_bytes: int | None
+    """The size of the data directory's file system, or None if it is unknown or there is none."""
+    disk_free_bytes: int | None
+    sync_ms: float | None
+    """The median duration of the recent disk syncs, or None if there were none."""
+    backups: BackupSchedule | None
+    """The node's scheduled backups, or None if it runs without ``--backup-dir``."""
+    problems: list[NodeProblem]
 
 
 class NodeReport(msgspec.Struct, omit_defaults=True):
@@ -35,9 +60,11 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     events: list[ConsensusEvent] = []
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []
+    details: NodeDetails | None = None
 
 
-def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
+async def own_report(node: Node, topic: Topic, subject: str) -> NodeReport:
+    details = await _details(node) if (topic, subject) == ("state", DETAILS) else None
     engine, status = node.engine, node.engine.member_status
     report = NodeReport(
         node.name,
@@ -47,6 +74,7 @@ def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
         status.durable,
         status.commit,
         monotonic() * 1000,
+        details=details,
     )
     match topic:
         case "state":
@@ -56,8 +84,26 @@ def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
         case "dependencies":
             report.dependencies = node.observers.consumers.dependencies()
         case "calls":
-            report.calls = node.observers.consumers.samples(service)
+            report.calls = node.observers.consumers.samples(subject)
     return report
+
+
+async def _details(node: Node) -> NodeDetails:
+    total = free = None
+    if node.settings.data_dir:
+        with suppress(OSError):  # This includes the timeout, so a hung disk cannot hide the rest.
+            async with asyncio.timeout(WAIT_S / 2):
+                total, _, free = await asyncio.to_thread(shutil.disk_usage, node.settings.data_dir)
+    syncs = node.engine.trace.recent_syncs_s(_SYNCS_WITHIN_S)
+    return NodeDetails(
+        (node.clock() - node.startup.started_ns) / 1e9,
+        node.clients.connections,
+        total,
+        free,
+        median(syncs) * 1000 if syncs else None,
+        node.backup_schedule(),
+        node.problems.current(),
+    )
 
 
 def missing_services(node: Node) -> list[str]:
@@ -66,11 +112,11 @@ def missing_services(node: Node) -> list[str]:
 
 async def handle_peer_call(node: Node, _: int, body: bytes) -> bytes:
     return msgspec.msgpack.encode(
-        own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
+        await own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
     )
 
 
-async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[NodeReport]:
+async def gather_reports(node: Node, topic: Topic, subject: str = "") -> list[NodeReport]:
     """Return the reports of all nodes that respond in time.
 
     Event timestamps are converted to Unix time on this node's clock.
@@ -81,10 +127,10 @@ async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[No
         requested_s = monotonic()
         with suppress(TimeoutError, WaypostError):
             if peers is None or name == node.name:
-                report = own_report(node, topic, service)
+                report = await own_report(node, topic, subject)
             else:
                 async with asyncio.timeout(WAIT_S):
-                    body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, service)))
+                    body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, subject)))
                 report = msgspec.msgpack.decode(body, type=NodeReport)
             # As in NTP, assume that the peer read its clock halfway through the round trip.
             shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms

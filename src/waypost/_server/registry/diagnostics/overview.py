@@ -2,12 +2,14 @@
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import aclosing
 from typing import Final
 
 import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.diagnostics import (
+    Failure,
     MemberHealth,
     Overview,
     PastChanges,
@@ -17,9 +19,16 @@ from waypost._protocol.diagnostics import (
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.diagnostics import history as past
+from waypost._server.registry.diagnostics.agents import AgentHealth, agents_of
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
-from waypost._server.registry.diagnostics.node_reports import NodeReport, gather_reports
+from waypost._server.registry.diagnostics.failures import FAILING, failures_of
+from waypost._server.registry.diagnostics.node_reports import (
+    DETAILS,
+    NodeDetails,
+    NodeReport,
+    gather_reports,
+)
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Query, Revision
@@ -36,6 +45,18 @@ class ConsensusReport(msgspec.Struct, frozen=True):
 
     members: list[MemberHealth]
     events: list[ConsensusEvent]
+
+
+class ClusterReport(msgspec.Struct, frozen=True):
+    """The operator's view of the nodes and agents."""
+
+    members: list[MemberHealth]
+    details: dict[str, NodeDetails]
+    """The details of each node that responded and is recent enough to report them, by name."""
+    agent_count: int
+    agents_down: int
+    agents: list[AgentHealth]
+    """One page of the agents, the dead ones first."""
 
 
 class Graph(msgspec.Struct, frozen=True):
@@ -84,12 +105,17 @@ class Diagnostics:
             require_request(wire.RESOLVE, "view the history of", service)
 
     async def overview(
-        self, status: wire.NodeStatus, limit: int, name: str = "", query: Query | None = None
+        self,
+        status: wire.NodeStatus,
+        limit: int,
+        name: str = "",
+        query: Query | None = None,
+        offset: int = 0,
     ) -> Overview:
         """Return the health of the cluster and its ``limit`` least healthy services.
 
         Only services whose name contains ``name`` and that have an instance matching ``query`` are
-        included.
+        included. The first ``offset`` services are skipped.
         """
         reports = await gather_reports(self._node, "state")
         missing = {each for report in reports for each in report.missing}
@@ -100,7 +126,18 @@ class Diagnostics:
         is_admin = principal is None or not principal.is_limited or principal.identity.grants.admin
         members = self._members(reports) if is_admin else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
-        return Overview(status, members, quorum, down, degraded, len(services), services[:limit])
+        listed = services[offset : offset + limit]
+        failures = await self._first_failures(listed)
+        return Overview(status, members, quorum, down, degraded, len(services), listed, failures)
+
+    async def _first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
+        catalog, failures = self._visible().catalog, dict[str, Failure]()
+        async for each in cooperatively(services):
+            if not FAILING.isdisjoint(each.by_health):
+                async with aclosing(failures_of(catalog, each.service)) as found:
+                    if failure := await anext(found, None):
+                        failures[each.service] = failure
+        return failures
 
     async def worst_first(
         self, missing: set[str], name: str = "", query: Query | None = None
@@ -157,6 +194,19 @@ class Diagnostics:
                     )
                 )
         return members
+
+    async def cluster(self, offset: int, limit: int) -> ClusterReport:
+        """Return the details of every node, and one page of the agents."""
+        require_request(wire.CLUSTER, "view the cluster")
+        reports = await gather_reports(self._node, "state", DETAILS)
+        agents = await agents_of(self._node)
+        return ClusterReport(
+            self._members(reports),
+            {report.name: report.details for report in reports if report.details},
+            len(agents),
+            sum(not agent.is_alive for agent in agents),
+            agents[offset : offset + limit],
+        )
 
     async def consensus(self) -> ConsensusReport:
         require_request(wire.CLUSTER, "view consensus events")

@@ -1,12 +1,13 @@
-// The dependency graph page. Each service is drawn below the consumers that watch it.
+// The dependency page. A large graph is unreadable, so it is reduced to one service's neighbors.
 
 import { get, link } from "./api.js";
 import { h } from "./dom.js";
-import { card, field, picture, serviceLink, table, toneOf } from "./parts.js";
+import { drawGraph } from "./graph.js";
+import { card, field, paged, serviceLink, table, toneOf } from "./parts.js";
 import { t } from "./words.js";
 
-const [WIDTH, HEIGHT, COLUMN, ROW] = [140, 48, 165, 115];
-const DRAWN_MAX = 60;
+const DRAWN_MAX = 48; // With more edges, a reader can no longer follow a single one.
+const RANKS = { bad: 0, warn: 1 };
 
 export const title = () => t("Dependencies", "依赖关系");
 export const EVERY_MS = 2000;
@@ -14,93 +15,90 @@ export const EVERY_MS = 2000;
 export async function show({ service = "" }) {
   const graph = await get("graph");
   const health = new Map(graph.services.map((each) => [each.service, each]));
-  const share = (edge) => health.get(edge.service).pickable / (health.get(edge.service).instances || 1);
-  const matching = graph.dependencies.filter((each) =>
-    `${each.consumer} ${each.service}`.includes(service.toLowerCase()),
-  );
-  const worst = new Set(matching.toSorted((a, b) => share(a) - share(b)).slice(0, DRAWN_MAX));
-  const edges = matching.filter((each) => worst.has(each));
-  const rows = edges.map((each) => [each.consumer, serviceLink(each.service), each.processes]);
+  const rank = (edge) => RANKS[toneOf(health.get(edge.service))] ?? 2;
+  const wanted = service.trim().toLowerCase();
+  const touching = (name) => graph.dependencies.filter((each) => [each.consumer, each.service].includes(name));
+  const isExact = touching(wanted).length > 0;
+  const matching = isExact
+    ? touching(wanted)
+    : graph.dependencies.filter((each) => each.consumer.includes(wanted) || each.service.includes(wanted));
+  const ranked = matching.toSorted((a, b) => rank(a) - rank(b));
+  const focus = isExact ? wanted : ranked.length > DRAWN_MAX && ranked[0].service;
+  const around = focus ? touching(focus) : matching;
+  const worst = new Set(around.toSorted((a, b) => rank(a) - rank(b)).slice(0, DRAWN_MAX));
+  const [listed, pager] = paged(ranked);
   return [
     h("h1", title()),
     h(
-      "p.soft",
-      t(
-        "Consumers watch the services they call, and this graph is built from those watches. The calls themselves do not pass through the registry.",
-        "消费者会订阅它要调用的服务，注册中心因此知道这些依赖。调用本身并不经过注册中心。",
-      ),
-    ),
-    h(
       "section",
-      field("service", t("Filter by name", "只看与此名称相关的")),
-      edges.length > 0 && drawing(edges, health),
-      matching.length > edges.length &&
-        h(
-          "p.soft",
-          t(
-            `Showing the ${edges.length} least healthy of ${matching.length} dependencies.`,
-            `共 ${matching.length} 条依赖，仅显示状态最差的 ${edges.length} 条。`,
-          ),
-        ),
+      h(
+        "div.row.filters",
+        field("service", t("Focus on a service", "聚焦某个服务")),
+        wanted && h("a", { href: link("dependencies") }, t("Show all", "显示全部")),
+      ),
+      h("p.soft", caption(focus, isExact, worst.size, around.length, matching.length)),
+      worst.size > 0 &&
+        (await drawing(
+          around.filter((each) => worst.has(each)),
+          health,
+          focus,
+        )),
     ),
     card(
-      t("Dependency list", "列表"),
+      t("Dependency list (least healthy first)", "列表（问题最严重的在前）"),
       table(
-        [t("Consumer", "消费者"), t("Service", "调用的服务"), t("Processes", "进程数")],
-        rows,
-        t(
-          "No Waypost client is watching a service that you have permission to operate.",
-          "在你有权运维的服务中，还没有被 Waypost 客户端订阅的。",
-        ),
+        [t("Consumer", "消费者"), t("Service", "调用的服务"), { text: t("Processes", "进程数"), kind: "number" }],
+        listed.map((each) => [
+          h("a", { href: link("dependencies", { service: each.consumer }) }, each.consumer),
+          serviceLink(each.service),
+          each.processes,
+        ]),
+        wanted
+          ? t("No matching dependencies.", "没有符合条件的依赖。")
+          : t(
+              "No Waypost client is watching a service that you have permission to operate.",
+              "在你有权运维的服务中，还没有被 Waypost 客户端订阅的。",
+            ),
       ),
+      pager,
     ),
   ];
 }
 
-/** Arranges the names in rows, callers first. Cycles are broken arbitrarily, and long rows are wrapped. */
-function layers(edges, perRow) {
-  const left = new Set(edges.flatMap((each) => [each.consumer, each.service]));
-  const rows = [];
-  while (left.size) {
-    const isCalled = (name) =>
-      edges.some((each) => each.service === name && each.consumer !== name && left.has(each.consumer));
-    const free = [...left].filter((name) => !isCalled(name));
-    rows.push(free.length ? free.slice(0, perRow) : [...left].slice(0, 1));
-    for (const name of rows.at(-1)) left.delete(name);
-  }
-  return rows;
+function caption(focus, isExact, drawn, around, all) {
+  if (!focus)
+    return t(
+      "An arrow leads from a consumer to a service that it uses. Select a box to see only its neighbors.",
+      "箭头从消费者指向它使用的服务。点击方框可只看它的上下游。",
+    );
+  return [
+    !isExact && t(`${all} dependencies are too many to draw. `, `${all} 条依赖过多，无法全部绘制。`),
+    t("Showing the neighbors of ", "当前显示以下服务的上下游："),
+    serviceLink(focus),
+    drawn < around && t(` (the ${drawn} least healthy of ${around})`, `（${around} 条中状态最差的 ${drawn} 条）`),
+    t(". Select a box to move there.", "。点击方框可切换。"),
+  ];
 }
 
-function drawing(edges, health) {
-  const rows = layers(edges, Math.max(2, Math.floor(Math.min(innerWidth, 1300) / COLUMN)));
-  const width = COLUMN * Math.max(2, ...rows.map((row) => row.length));
-  const at = new Map(
-    rows.flatMap((row, y) => row.map((name, x) => [name, [((x + 0.5) * width) / row.length, 20 + y * ROW]])),
-  );
-  const arrow = ({ consumer, service }) => {
-    const [[x1, top], [x2, y2]] = [at.get(consumer), at.get(service)];
-    const y1 = top + HEIGHT;
-    return h(`path.edge.${health.get(service).pickable ? "soft" : "bad"}`, {
-      d: `M${x1} ${y1}C${x1} ${y1 + 35} ${x2} ${y2 - 45} ${x2} ${y2}`,
-    });
-  };
-  const box = ([name, [x, y]]) => {
+function drawing(dependencies, health, focus) {
+  const called = new Set(dependencies.map((each) => each.service));
+  const box = (name) => {
     const own = health.get(name);
-    const isService = own?.instances || edges.some((each) => each.service === name);
-    return h(
-      `svg:a.${isService ? toneOf(own) : "soft"}`,
-      { href: link(isService ? "service" : "dependencies", { service: name }) },
-      h("title", name),
-      h("rect", { x: x - WIDTH / 2, y, width: WIDTH, height: HEIGHT, rx: 8 }),
-      h("text", { x, y: y + 20 }, name.length > 16 ? `${name.slice(0, 15)}…` : name),
-      h(
-        "text.note",
-        { x, y: y + 38 },
-        isService
-          ? `${own.pickable} / ${own.instances} ${t("usable", "可用")}`
-          : t("consumer only", "仅发起调用"),
-      ),
-    );
+    const isService = own?.instances > 0 || called.has(name);
+    return {
+      name,
+      note: isService ? `${own.pickable} / ${own.instances} ${t("usable", "可用")}` : t("consumer only", "仅发起调用"),
+      tone: isService ? toneOf(own) : "soft",
+      href: link(isService && name === focus ? "service" : "dependencies", { service: name }),
+      isFocus: name === focus,
+    };
   };
-  return picture(width, rows.length * ROW - 25, title(), edges.map(arrow), [...at].map(box));
+  const edge = ({ consumer, service }) => ({
+    from: consumer,
+    to: service,
+    hint: `${consumer} → ${service}`,
+    tone: health.get(service).pickable ? "soft" : "bad",
+  });
+  const names = new Set(dependencies.flatMap((each) => [each.consumer, each.service]));
+  return drawGraph(title(), [...names].map(box), dependencies.map(edge));
 }

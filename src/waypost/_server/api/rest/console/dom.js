@@ -3,7 +3,8 @@
 
 const OF_SVG = new Set(["svg", "g", "path", "rect", "circle", "text", "marker", "title", "svg:a"]);
 const EVENTS = ["onclick", "oninput", "onsubmit"];
-const nodes = (children) => children.flat(Infinity).filter((each) => each || each === 0);
+// An absent child leaves an empty text node, so that its siblings keep their positions when it appears.
+const nodes = (children) => children.flat(Infinity).map((each) => (each || each === 0 ? each : ""));
 
 /** Creates an element, as in h("p.soft", { title: "Hint" }, ...children). The attributes are optional. */
 export function h(selector, ...children) {
@@ -11,7 +12,7 @@ export function h(selector, ...children) {
   const element = OF_SVG.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag.replace("svg:", ""))
     : document.createElement(tag);
-  if (classes.length) element.setAttribute("class", classes.join(" "));
+  if (classes.length) element.setAttribute("class", classes.join(" ").trim());
   const attributes = children[0]?.constructor === Object ? children.shift() : {};
   for (const [name, value] of Object.entries(attributes)) {
     if (EVENTS.includes(name)) element[name] = value;

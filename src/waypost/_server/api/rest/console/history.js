@@ -1,12 +1,11 @@
 // The history page, which lists instance changes with their time, actor and reason.
 
-import { amendPlace, get } from "./api.js";
+import { get } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, button, field, instanceLink, stateOf, table, time } from "./parts.js";
+import { addressOf, badge, cursorPager, field, instanceLink, paged, serviceLink, stateOf, table, time } from "./parts.js";
 import { t } from "./words.js";
 
 const COMPARED = ["health", "host", "port", "weight", "zone", "version", "tags", "meta", "incarnation"];
-const SHOWN_MAX = 100;
 
 export const title = () => t("History", "历史");
 
@@ -15,58 +14,65 @@ export async function show({ service, id, before }) {
     h("h1", title()),
     h(
       "section",
-      h("div.row", field("service", t("Service", "服务")), field("id", t("Instance", "实例"))),
-      await pageOfChanges({ service: service?.trim(), id: service && id, before }),
+      h("div.row.filters", field("service", t("Service", "服务")), field("id", t("Instance", "实例"))),
+      await pageOfChanges({ service: service?.trim(), id: service && id, before, limit: 40 }),
     ),
   ];
 }
 
 export async function pageOfChanges(conditions) {
   const past = await get("history", conditions);
-  const hidden = past.changes.length - SHOWN_MAX;
+  // The node never splits a write, which can change thousands of instances.
+  const [changes, withinPage] = paged(past.changes, "part", 100);
   return [
-    changeTable(past.changes.slice(0, SHOWN_MAX)),
-    h(
-      "div.row",
-      past.before > 0 && button(t("Older", "更早"), () => amendPlace({ before: past.before })),
-      conditions.before && button(t("Newest", "最新"), () => amendPlace({ before: "" })),
-      hidden > 0 &&
-        h("small", t(`${hidden} more changes from the same write are not shown.`, `同一次写入中还有 ${hidden} 项变更。`)),
-      !past.is_complete && h("small", t("Older changes are no longer retained.", "更早的变更已不再保留。")),
-    ),
+    changeTable(changes, !conditions.service),
+    withinPage,
+    cursorPager("before", past.before, [t("Newer", "更新"), t("Older", "更早")], { part: "" }),
+    !past.is_complete && h("small", t("Older changes are no longer retained.", "更早的变更已不再保留。")),
   ];
 }
 
-export function changeTable(changes) {
+/** Returns the state after a change. An instance that the registry had to remove counts as lost. */
+export function stateAfter({ kind, instance, protocol }) {
+  if (kind !== "down") return stateOf(instance);
+  return protocol || instance.why === "session ended" ? "removed" : "lost";
+}
+
+export function changeTable(changes, showsService = true) {
   const row = (change, at) => {
-    const { instance, kind, by, address, protocol } = change;
+    const { instance, by, address, protocol } = change;
     const older = changes
       .slice(at + 1)
-      .find((each) => each.instance.id === instance.id && each.instance.service === instance.service);
-    const who = protocol
-      ? [by, address, t(`via the ${protocol} API`, `经 ${protocol} 接口`)].join(" ")
-      : t("by the registry", "由注册中心");
+      .find((each) => each.instance?.id === instance.id && each.instance.service === instance.service);
+    const who = protocol ? [by, address, t(`${protocol} API`, `${protocol} 接口`)].filter(Boolean).join(" · ") : t("the registry", "注册中心");
     return [
-      [time(change.time_ms), h("small", who)],
-      [instanceLink(instance), h("small", instance.service)],
-      [
-        badge(kind === "down" ? "removed" : stateOf(instance)),
-        h("small", reasons(change, older?.instance ?? instance)),
-      ],
+      time(change.time_ms),
+      [showsService && [serviceLink(instance.service), " / "], instanceLink(instance)],
+      [badge(stateAfter(change)), reasons(change, older?.instance ?? instance)],
+      h("span.soft", who),
     ];
   };
   return table(
-    [t("Time / Actor", "时间与来源"), t("Instance", "实例"), t("Event / Reason", "变更与原因")],
+    [
+      { text: t("Time", "时间"), kind: "narrow" },
+      t("Instance", "实例"),
+      t("Event", "变更与原因"),
+      { text: t("Actor", "来源"), kind: "optional" },
+    ],
     changes.map(row),
     t("No changes.", "没有变更。"),
   );
 }
 
 function reasons({ kind, instance }, before) {
-  const text = JSON.stringify;
+  const text = (value) => (typeof value === "string" ? value || "–" : JSON.stringify(value));
   const differences = COMPARED.filter((name) => text(before[name]) !== text(instance[name])).map((name) =>
-    `${name} ${text(before[name])} → ${text(instance[name])}`.slice(0, 200),
+    (name === "health"
+      ? t(`was ${before.health}`, `原为 ${before.health}`)
+      : `${name} ${text(before[name])} → ${text(instance[name])}`
+    ).slice(0, 200),
   );
-  const what = kind === "up" ? [`${t("registered at", "注册于")} ${addressOf(instance)}`] : differences;
+  const version = instance.version && t(` with version ${instance.version}`, `，版本 ${instance.version}`);
+  const what = kind === "up" ? [`${t("registered at", "注册于")} ${addressOf(instance)}${version}`] : differences;
   return [...what, instance.why].filter(Boolean).join("; ");
 }

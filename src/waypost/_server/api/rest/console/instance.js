@@ -105,7 +105,7 @@ function actions({ id, incarnation, health, weight, why }, path) {
           drain,
         );
   return [
-    isInMaintenance ? [] : drainOrUndrain,
+    !isInMaintenance && drainOrUndrain,
     action(
       t("Set weight", "设置权重"),
       t(

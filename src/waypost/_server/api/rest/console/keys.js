@@ -2,14 +2,14 @@
 
 import { get, send } from "./api.js";
 import { h } from "./dom.js";
-import { button, confirm, field, table } from "./parts.js";
+import { button, confirm, cursorPager, field, PAGE_SIZE, table } from "./parts.js";
 import { t } from "./words.js";
 
 export const title = () => t("Keys", "键值与锁");
 export const EVERY_MS = 5000;
 
-export async function show({ prefix }) {
-  const { keys, has_more } = await get("keys", { prefix });
+export async function show({ prefix, after }) {
+  const { keys, has_more } = await get("keys", { prefix, after, limit: PAGE_SIZE });
   const row = (each) => [
     each.key,
     each.value === null
@@ -27,7 +27,7 @@ export async function show({ prefix }) {
     h(
       "section",
       h(
-        "div.row",
+        "div.row.filters",
         field("prefix", t("Prefix", "前缀")),
         button(t("New key", "新建键"), () => edit({ key: prefix, revision: 0 })),
       ),
@@ -36,7 +36,7 @@ export async function show({ prefix }) {
         keys.map(row),
         t("No keys found that you have permission to read.", "没有你有权读取的键。"),
       ),
-      has_more && h("p.soft", t("More keys match. Enter a longer prefix to narrow the list.", "还有更多，请输入更长的前缀。")),
+      cursorPager("after", has_more && keys.at(-1).key),
     ),
   ];
 }

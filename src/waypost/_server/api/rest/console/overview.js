@@ -1,62 +1,58 @@
 // The overview page, which shows the cluster status and the least healthy services.
 
 import { get, link, session } from "./api.js";
+import { writeTiles } from "./cluster.js";
 import { h } from "./dom.js";
 import { changeTable } from "./history.js";
-import { badge, card, conditions, field, filters, serviceLink, table, tile, toneOf } from "./parts.js";
+import {
+  card,
+  conditions,
+  field,
+  filters,
+  instanceLink,
+  PAGE_SIZE,
+  pager,
+  problemList,
+  serviceLink,
+  table,
+  tile,
+  toneOf,
+} from "./parts.js";
 import { sitesCard } from "./site.js";
-import { t } from "./words.js";
+import { stateWord, t } from "./words.js";
 
 export const title = () => t("Overview", "概览");
 
 export async function show(place) {
   const [now, past] = await Promise.all([
-    get("overview", { name: place.name, limit: 40, ...conditions(place) }),
+    get("overview", { name: place.name, limit: PAGE_SIZE, offset: place.offset, ...conditions(place) }),
     get("history", { since: "15m", limit: 8 }).catch(() => ({ changes: [] })),
   ]);
-  const more = now.matching - now.services.length;
   const none = now.status.services
     ? t("No matching services.", "没有符合条件的服务。")
     : t("No services are registered yet. Try: ", "还没有服务注册。试试：") + "waypost register web --port 8000";
-  const services = card(
-    t("Services (least healthy first)", "服务（问题最严重的在前）"),
-    h("div.row", field("name", t("Name", "名称")), filters()),
-    table(
-      [t("Service", "服务"), t("Usable", "可用实例"), t("Health", "健康状态")],
-      now.services.map(serviceRow),
-      none,
-    ),
-    more > 0 &&
-      h(
-        "p.soft",
-        t(`${more} more not shown. Use the filters to find a service.`, `另有 ${more} 个服务，可通过筛选查找。`),
-      ),
-  );
-  const members = table(
-    [t("Member", "成员"), t("Role", "角色"), t("Replication lag", "落后条目数")],
-    now.members.map((each) => [each.name, [badge(each.role), h("small", each.unready_reason)], each.lag ?? "?"]),
-    now.status.members.join(", "),
-  );
+  const headings = [
+    { text: t("Service", "服务"), kind: "name" },
+    { text: t("Usable", "可用实例"), kind: "narrow" },
+    { text: t("Notes", "备注"), kind: "optional.notes" },
+  ];
   return [
-    h("h1", title()),
+    h("h1.unseen", title()),
     session.isDemo && welcome(),
+    problemList(now.status.problems),
+    h("div.tiles", tiles(now), writeTiles(now)),
     h(
-      "div.stack",
-      now.status.problems.map((each) =>
-        h(`p.verdict.${each.severity === "warning" ? "warn" : "bad"}`, { "data-kind": each.kind }, each.message),
+      "section.services",
+      h("div.row.filters", h("h2", t("Services", "服务")), field("name", t("Name", "名称")), filters()),
+      table(
+        headings,
+        now.services.map((each) => serviceRow(each, now)),
+        none,
       ),
-      tiles(now),
+      pager("offset", now.matching),
     ),
-    h(
-      "div.columns",
-      services,
-      h(
-        "div.stack",
-        card(t("Cluster members", "注册中心成员"), members),
-        Boolean(now.status.sites) && sitesCard(now.status.sites),
-        card(t("Recent changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
-      ),
-    ),
+    Boolean(now.status.sites) && sitesCard(now.status.sites),
+    card(t("Recent changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
   ];
 }
 
@@ -69,7 +65,7 @@ function welcome() {
     ),
     h(
       "a",
-      { href: link("cluster") },
+      { href: link("cluster", { tab: "consensus" }) },
       t("See what happens when the leader is killed", "看看领导者被终止后会怎样"),
     ),
     t(", or see ", "，或者看看"),
@@ -82,53 +78,38 @@ function welcome() {
   );
 }
 
-function tiles({ status, members, quorum, down, degraded, matching }) {
-  const all = status.members.length;
-  const up = members.filter((each) => each.votes && each.role !== "away").length;
-  const takesWrites = status.writable && (!members.length || up >= quorum);
-  return h(
-    "div.tiles",
-    tile(
-      t("Services down", "不可用的服务"),
-      down,
-      t(`of ${matching} have no usable instance`, `共 ${matching} 个服务`),
-      down ? "bad" : "good",
-    ),
-    tile(
-      t("Services degraded", "部分可用的服务"),
-      degraded,
-      t("with some unusable instances", "有实例不可用"),
-      degraded ? "warn" : "good",
-    ),
-    tile(
-      t("Writes", "写入"),
-      takesWrites ? t("accepted", "正常") : t("rejected", "被拒绝"),
-      `${status.engine} · ${t("leader", "领导者")} ${status.leader || "–"}`,
-      takesWrites ? "good" : "bad",
-    ),
-    members.length > 0 &&
-      tile(
-        t("Members up", "在线成员"),
-        `${up} / ${all}`,
-        quorum > 0 && t(`writes require a quorum of ${quorum}`, `写入需要 ${quorum} 个（多数派）`),
-        up < quorum ? "bad" : up < all ? "warn" : "good",
-      ),
-  );
+const tiles = ({ down, degraded, matching }) => [
+  tile(
+    t("Services down", "不可用的服务"),
+    down,
+    t(`of ${matching} have no usable instance`, `共 ${matching} 个服务`),
+    down ? "bad" : "good",
+  ),
+  tile(
+    t("Services degraded", "部分可用的服务"),
+    degraded,
+    t("with some unusable instances", "有实例不可用"),
+    degraded ? "warn" : "good",
+  ),
+];
+
+function serviceRow(health, { failures }) {
+  const { service, pickable, instances } = health;
+  return [
+    [h(`span.dot.${toneOf(health)}`), serviceLink(service)],
+    h(`span.${toneOf(health) === "good" ? "" : toneOf(health)}`, `${pickable} / ${instances}`),
+    notes(health, Object.hasOwn(failures, service) && failures[service]),
+  ];
 }
 
-function serviceRow(service) {
-  const counts = Object.entries(service.by_health).sort();
-  return [
-    serviceLink(service.service),
-    [
-      h(`strong.${toneOf(service)}`, `${service.pickable} / ${service.instances}`),
-      h(
-        "div.bar",
-        counts.map(([state, count]) => h(`span.${state}`, { style: `flex: ${count}` })),
-      ),
-    ],
-    service.instances
-      ? counts.map(([state, count]) => badge(state, count))
-      : t("no instances left", "已没有任何实例"),
-  ];
+function notes({ service, instances, by_health }, failure) {
+  if (!instances) return t("no instances left", "已没有任何实例");
+  const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
+  const reason = failure && (failure.output || failure.why);
+  return h(
+    "span",
+    { title: reason },
+    counts.sort().map(([state, count]) => h(`span.${state}`, `${count} ${stateWord(state)} `)),
+    failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && `: ${reason}`)],
+  );
 }

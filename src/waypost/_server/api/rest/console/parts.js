@@ -4,11 +4,14 @@ import { amendPlace, link, place, refresh } from "./api.js";
 import { h, update } from "./dom.js";
 import { stateWord, t, timeText } from "./words.js";
 
+export const PAGE_SIZE = 50;
+
 export const card = (title, ...children) => h("section", h("h2", title), children);
 export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} ${stateWord(state)}`.trim());
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
-export const toneOf = (service) =>
-  !service.pickable ? "bad" : service.pickable < service.instances ? "warn" : "good";
+// Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
+export const toneOf = ({ pickable, by_health: counts }) =>
+  !pickable ? "bad" : counts.critical || counts.suspect || counts.warning ? "warn" : "good";
 export const addressOf = ({ host, port }) => (host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`);
 export const serviceLink = (service) => h("a", { href: link("service", { service }) }, service);
 export const instanceLink = ({ service, id }) => h("a", { href: link("instance", { service, id }) }, id);
@@ -32,34 +35,100 @@ export function picture(width, height, label, ...children) {
   );
 }
 
+/**
+ * Creates a table. A heading is a text, or { text, kind, order }. The kinds are "number", "narrow" and
+ * "optional", and may be joined by dots. A phone omits the optional columns of a table that has any,
+ * and otherwise stacks the cells of a wide table. A heading with an `order` sorts the table.
+ */
 export function table(headings, rows, ifEmpty) {
   if (!rows.length) return h("p.soft", ifEmpty);
-  const line = (cells) =>
-    h(
-      "tr",
-      cells.map((cell, at) => h("td", { "data-label": headings[at] }, cell)),
-    );
+  const columns = headings.map((each) => ({ kind: "", ...(typeof each === "string" ? { text: each } : each) }));
+  const heading = ({ text, kind, order }) => {
+    if (order === undefined) return h(`th.${kind}`, text);
+    const isChosen = order === (place().order ?? "");
+    const sort = button(text, () => amendPlace({ order, offset: "" }));
+    return h(`th.${kind}`, { "aria-sort": isChosen && (order === "name" ? "ascending" : "descending") }, sort);
+  };
+  const cell = (content, at) => h(`td.${columns[at].kind}`, { "data-label": columns[at].text }, content);
+  const isStacked = columns.length > 3 && !columns.some((each) => each.kind.includes("optional"));
   return h(
-    headings.length > 3 ? "table.wide" : "table",
+    isStacked ? "table.wide" : "table",
+    h("thead", h("tr", columns.map(heading))),
     h(
-      "thead",
-      h(
-        "tr",
-        headings.map((each) => h("th", each)),
-      ),
+      "tbody",
+      rows.map((cells) => h("tr", cells.map(cell))),
     ),
-    h("tbody", rows.map(line)),
   );
 }
 
+// A disabled button would lose the focus, so it is only marked as disabled.
+const pageButton = (text, isPossible, changes) =>
+  h("button", { type: "button", "aria-disabled": !isPossible, onclick: () => isPossible && amendPlace(changes) }, text);
+
+/** Creates the buttons that page through `total` rows. The URL parameter `name` holds the offset. */
+export function pager(name, total, size = PAGE_SIZE) {
+  const offset = Number(place()[name]) || 0;
+  // The list may have shrunk since the user chose the page.
+  if (offset && offset >= total) amendPlace({ [name]: Math.max(0, Math.ceil(total / size) - 1) * size || "" });
+  const range = `${offset + 1}–${Math.min(total, offset + size)}`;
+  return (
+    total > size &&
+    h(
+      "div.row.pager",
+      h("span.soft", t(`${range} of ${total}`, `第 ${range} 项，共 ${total} 项`)),
+      pageButton(t("Previous", "上一页"), offset > 0, { [name]: Math.max(0, offset - size) || "" }),
+      pageButton(t("Next", "下一页"), offset + size < total, { [name]: offset + size }),
+    )
+  );
+}
+
+/** Returns the current page of a complete list, and its pager. */
+export function paged(items, name = "offset", size = PAGE_SIZE) {
+  const offset = Number(place()[name]) || 0;
+  return [items.slice(offset, offset + size), pager(name, items.length, size)];
+}
+
+const earlierCursors = new Map(); // Maps a page's cursor to the cursor of the page that led to it.
+
+/** Creates the buttons that page through a list of unknown length. `next` is empty on the last page. */
+export function cursorPager(name, next, [back, forward] = [t("Previous", "上一页"), t("Next", "下一页")], reset = {}) {
+  const cursor = place()[name] ?? "";
+  if (!cursor) earlierCursors.clear();
+  earlierCursors.set(String(next), cursor);
+  return (
+    Boolean(cursor || next) &&
+    h(
+      "div.row.pager",
+      pageButton(back, Boolean(cursor), { [name]: earlierCursors.get(cursor), ...reset }),
+      pageButton(forward, Boolean(next), { [name]: next, ...reset }),
+    )
+  );
+}
+
+export const problemList = (problems) =>
+  problems.length > 0 &&
+  h(
+    "div.problems",
+    problems.map(({ kind, severity, message, nodes }) =>
+      h(
+        `p.verdict.${severity === "warning" ? "warn" : "bad"}`,
+        { "data-kind": kind },
+        message,
+        nodes && h("span.soft", t(` Reported by ${nodes.join(", ")}.`, ` 由 ${nodes.join("、")} 报告。`)),
+      ),
+    ),
+  );
+
+const FIRST_PAGE = { offset: "", before: "", after: "", part: "" };
+
 /** Creates an input whose value is stored in the URL. */
 export function field(name, label, attributes = {}) {
-  const oninput = (event) => amendPlace({ [name]: event.target.value, before: "" });
+  const oninput = (event) => amendPlace({ [name]: event.target.value, ...FIRST_PAGE });
   return h("label", label, h("input", { name, value: place()[name], oninput, ...attributes }));
 }
 
 export function choice(name, label, options, chosen = place()[name] ?? "") {
-  const oninput = (event) => amendPlace({ [name]: event.target.value });
+  const oninput = (event) => amendPlace({ [name]: event.target.value, ...FIRST_PAGE });
   const option = ([value, text]) => h("option", { value, selected: value === chosen }, text);
   return h("label", label, h("select", { name, oninput }, options.map(option)));
 }

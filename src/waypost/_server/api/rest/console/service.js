@@ -3,12 +3,12 @@
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
 import { pageOfChanges } from "./history.js";
-import { addressOf, badge, card, conditions, field, filters, instanceLink, stateOf, table } from "./parts.js";
+import { addressOf, badge, card, conditions, field, filters, instanceLink, paged, stateOf, table } from "./parts.js";
 import { spillOverCard } from "./site.js";
 import { t } from "./words.js";
 
 const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
-const SHOWN_MAX = 100;
+const PAGE_SIZE = 20; // The history below the list should stay within reach.
 
 export const title = () => place().service;
 
@@ -20,14 +20,13 @@ export async function show({ service, at, before, ...others }) {
     !at && spillOverCard(service),
   ]);
   const rank = (each) => WORST_FIRST.indexOf(stateOf(each));
-  const rows = found.instances
-    .sort((a, b) => rank(a) - rank(b))
-    .slice(0, SHOWN_MAX)
-    .map((each) => [
+  const outputs = new Map(found.failures?.map((each) => [each.id, each.output]));
+  const [listed, pager] = paged(found.instances.sort((a, b) => rank(a) - rank(b)), "offset", PAGE_SIZE);
+  const rows = listed.map((each) => [
       instanceLink(each),
       found.uncertain.includes(each.id)
         ? t("history unavailable", "已无记录")
-        : [badge(stateOf(each)), h("small", each.why)],
+        : [badge(stateOf(each)), h("span.soft", each.why), outputs.get(each.id) && h("pre", outputs.get(each.id))],
       addressOf(each),
       each.weight,
       each.zone,
@@ -60,8 +59,7 @@ export async function show({ service, at, before, ...others }) {
         style: "max-width: 18em",
       }),
       table(headings, rows, found.error?.message ?? t("No matching instances.", "没有符合条件的实例。")),
-      found.instances.length > SHOWN_MAX &&
-        h("p.soft", t(`Showing the ${SHOWN_MAX} least healthy instances.`, `仅显示状态最差的 ${SHOWN_MAX} 个。`)),
+      pager,
     ),
     card(t("History", "历史"), changes),
   ];

@@ -2,10 +2,8 @@
 
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, card, field, stateOf, table } from "./parts.js";
+import { addressOf, badge, card, field, paged, stateOf, table } from "./parts.js";
 import { t } from "./words.js";
-
-const SHOWN_MAX = 100;
 
 export const title = () => `${t("Site", "站点")} ${place().site}`;
 
@@ -20,18 +18,18 @@ export async function show({ site, service, name = "" }) {
   }
   const { services } = await get("services", { site });
   const matching = services.filter((each) => each.service.toLowerCase().includes(name.toLowerCase()));
-  const rows = matching
-    .slice(0, SHOWN_MAX)
-    .map(({ service, pickable, instances }) => [
-      h("a", { href: link("site", { site, service }) }, service),
-      `${pickable} / ${instances}`,
-    ]);
+  const [listed, pager] = paged(matching);
+  const rows = listed.map(({ service, pickable, instances }) => [
+    h("a", { href: link("site", { site, service }) }, service),
+    `${pickable} / ${instances}`,
+  ]);
   return [
     ...head,
     card(
-      `${t("Services", "服务")} (${rows.length} / ${services.length})`,
-      field("name", t("Name", "名称")),
+      `${t("Services", "服务")} (${services.length})`,
+      h("div.row.filters", field("name", t("Name", "名称"))),
       table([t("Service", "服务"), t("Usable", "可用实例")], rows, t("No matching services.", "没有符合条件的服务。")),
+      pager,
     ),
   ];
 }
@@ -57,9 +55,8 @@ export async function spillOverCard(service) {
 }
 
 function instancesCard(heading, instances) {
-  const rows = instances
-    .slice(0, SHOWN_MAX)
-    .map((each) => [each.id, each.site, [badge(stateOf(each)), h("small", each.why)], addressOf(each)]);
+  const [listed, pager] = paged(instances, "remote");
+  const rows = listed.map((each) => [each.id, each.site, [badge(stateOf(each)), h("small", each.why)], addressOf(each)]);
   const headings = [t("Instance", "实例"), t("Site", "站点"), t("Health", "健康状态"), t("Address", "地址")];
-  return card(`${heading} (${instances.length})`, table(headings, rows));
+  return card(`${heading} (${instances.length})`, table(headings, rows), pager);
 }

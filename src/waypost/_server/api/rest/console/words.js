@@ -11,6 +11,8 @@ const STATES = {
   draining: "摘流中",
   suspect: "疑似失联",
   removed: "已移除",
+  lost: "已丢失",
+  alive: "在线",
   leader: "领导者",
   follower: "跟随者",
   candidate: "候选人",
@@ -31,3 +33,17 @@ export function timeText(ms) {
 }
 
 export const msText = (ms) => `${ms.toFixed(ms < 10 ? 1 : 0)} ms`;
+
+/** Formats a duration in one unit, as in "90 min". */
+export function durationText(seconds) {
+  if (seconds < 120) return `${Math.round(seconds)} ${t("s", "秒")}`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} ${t("min", "分钟")}`;
+  if (seconds < 172800) return `${Math.round(seconds / 3600)} ${t("h", "小时")}`;
+  return `${Math.round(seconds / 86400)} ${t("days", "天")}`;
+}
+
+export function bytesText(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));
+  const value = bytes / 1024 ** power;
+  return `${value.toFixed(value < 10 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}

@@ -1,0 +1,78 @@
+// Draws a directed graph whose edges are routed around its boxes. The layout library is large, so it
+// is loaded on first use, and runs in a worker so that it cannot block the page.
+
+import { h } from "./dom.js";
+import { picture } from "./parts.js";
+
+const [BOX_HEIGHT, CHAR_WIDTH, NAME_CHARS_MAX] = [44, 7.6, 26];
+const LABEL = { width: 96, height: 16, layoutOptions: { "elk.edgeLabels.inline": true } };
+const SCALE_MIN = 0.8; // A smaller graph would be hard to read, so it scrolls instead.
+const OPTIONS = {
+  "elk.algorithm": "layered",
+  "elk.direction": "RIGHT",
+  "elk.edgeRouting": "ORTHOGONAL",
+  "elk.spacing.nodeNode": 14,
+  "elk.spacing.edgeEdge": 8,
+  "elk.layered.spacing.nodeNodeBetweenLayers": 14,
+  "elk.layered.nodePlacement.strategy": "NETWORK_SIMPLEX",
+};
+let engine = null;
+let latest = { key: "" }; // The layout is kept while only the figures change, so that nothing moves.
+
+const shortened = (name) => (name.length > NAME_CHARS_MAX ? `${name.slice(0, NAME_CHARS_MAX - 1)}…` : name);
+
+async function layOut(boxes, edges) {
+  await import("./elk-api-0.13.0.js");
+  engine ??= new ELK({ workerUrl: new URL("elk-worker-0.13.0.js", import.meta.url).href });
+  const index = new Map(boxes.map(({ name }, at) => [name, at]));
+  const outgoing = (name) => edges.filter((each) => each.from === name).length;
+  const incoming = (name) => edges.filter((each) => each.to === name).length;
+  return engine.layout({
+    id: "graph",
+    layoutOptions: OPTIONS,
+    children: boxes.map(({ name }, at) => ({
+      id: `box-${at}`,
+      width: Math.max(112, 24 + CHAR_WIDTH * shortened(name).length),
+      height: Math.max(BOX_HEIGHT, 9 * Math.max(outgoing(name), incoming(name))),
+    })),
+    edges: edges.map(({ from, to, label }, at) => ({
+      id: `edge-${at}`,
+      sources: [`box-${index.get(from)}`],
+      targets: [`box-${index.get(to)}`],
+      labels: label ? [{ text: "-", ...LABEL }] : [],
+    })),
+  });
+}
+
+/** Draws boxes ({ name, note, tone, href, isFocus }) and edges ({ from, to, label, hint, tone }). */
+export async function drawGraph(title, boxes, edges) {
+  const key = JSON.stringify(edges.map(({ from, to, label }) => [from, to, Boolean(label)]));
+  if (latest.key !== key) latest = { key, layout: await layOut(boxes, edges) };
+  const { width, height, children, edges: routes } = latest.layout;
+  const box = ({ name, note, tone, href, isFocus }, at) => {
+    const { x, y, width, height } = children[at];
+    const middle = { x: x + width / 2, y: y + height / 2 };
+    return h(
+      `svg:a.${tone}.${isFocus ? "focus" : ""}`,
+      { href },
+      h("title", name),
+      h("rect", { x, y, width, height, rx: 5 }),
+      h("text", { x: middle.x, y: middle.y - 3 }, shortened(name)),
+      h("text.note", { x: middle.x, y: middle.y + 13 }, note),
+    );
+  };
+  const edge = ({ label, hint, tone }, at) => {
+    const [{ startPoint, bendPoints = [], endPoint }] = routes[at].sections;
+    const [place] = routes[at].labels ?? [];
+    const points = [startPoint, ...bendPoints, endPoint].map(({ x, y }) => `${x} ${y}`);
+    return h(
+      `g.route.${tone}`,
+      h("title", hint),
+      h("path.edge", { d: `M${points.join("L")}` }),
+      place && h("text.note.over", { x: place.x + place.width / 2, y: place.y + 12 }, label),
+    );
+  };
+  const drawing = picture(width, height, title, edges.map(edge), boxes.map(box));
+  drawing.style.cssText = `min-width: ${width * SCALE_MIN}px; max-width: ${width * 1.1}px`;
+  return h("div.scroll.graph", drawing);
+}

@@ -1,0 +1,87 @@
+"""Tests for the files and the endpoints that the console uses."""
+
+import re
+from hashlib import sha256
+from importlib import resources
+
+from tests.server.api.mounted import Mounted
+from tests.server.api.rest.world import World, of
+
+from waypost._protocol.health_checks import ALIVE
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessRequest, AgentReport
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+
+
+async def test_libraries_are_unmodified_compressed_and_cached(world: World) -> None:
+    folder = resources.files("waypost._server.api.rest").joinpath("console/vendor")
+    listed = re.findall(
+        r"^([0-9a-f]{64}) (\S+)", folder.joinpath("README.txt").read_text(), re.MULTILINE
+    )
+    present = {each.name for each in folder.iterdir() if not each.name.endswith(".txt")}
+    assert {name for _, name in listed} == present
+
+    for digest, name in listed:
+        for encoding in ("gzip", "identity"):
+            headers = {"accept-encoding": encoding}
+            response = await world.request("GET", f"/console/{name}", 200, headers=headers)
+            assert sha256(response.content).hexdigest() == digest
+            assert response.headers.get("content-encoding", "identity") == encoding
+            assert "immutable" in response.headers["cache-control"]
+            assert "default-src 'none'" in response.headers["content-security-policy"]
+    own = await world.request("GET", "/console/main.js", 200)
+    assert own.headers["cache-control"] == "no-cache"
+    await world.request("GET", "/console/vendor", 404)
+
+
+async def test_failing_check_output_is_shown_only_with_the_grant(server: Mounted) -> None:
+    for name in ("o-1", "o-2"):
+        await server.register("orders", name)
+    check = f"{of('orders')}/instances/o-2/checks/db"
+    await server.request(check, method="PUT", json={"kind": "ttl", "ttl": 60})
+    result = {"status": "critical", "output": "disk full"}
+    await server.request(f"{check}/report", method="POST", json=result)
+    admin, reader = token_of(bytes(32)), token_of(b"r" * 32)
+    handle = server.registry.identities.handle
+    await handle(AccessRequest("allow", "ann", Grants(admin=True), sha256_of(admin)))
+    PRINCIPAL.set(principal_of(server.server.node, admin))
+    await handle(AccessRequest("allow", "web", Grants(resolve=("*",)), sha256_of(reader)))
+    await handle(AccessRequest("enforce"))
+
+    for token, output in ((admin, "disk full"), (reader, "")):
+        headers = {"Authorization": f"Bearer {token}"}
+        failure = {"id": "o-2", "why": "check 'db' is critical", "output": output}
+        overview = (await server.request("/api/v1/overview", headers=headers)).json()
+        assert overview["failures"] == {"orders": failure}
+        past = (await server.request("/api/v1/past/orders", headers=headers)).json()
+        assert past["failures"] == [failure]
+
+
+async def test_pages_list_each_service_and_key_once(world: World) -> None:
+    for name in "abcde":
+        await world.register(name, "1")
+        await world.post("/api/v1/keys", {"key": name, "value": "", "revision": 0}, 200)
+
+    for offset, after, names in ((0, "", "ab"), (2, "b", "cd"), (4, "d", "e")):
+        overview = await world.get(f"/api/v1/overview?limit=2&offset={offset}")
+        assert [each["service"] for each in overview["services"]] == list(names)
+        assert overview["matching"] == 5
+        page = await world.get(f"/api/v1/keys?limit=2&after={after}")
+        assert [each["key"] for each in page["keys"]] == list(names)
+        assert page["has_more"] == (names != "e")
+
+
+async def test_cluster_report_lists_dead_agents_first(world: World) -> None:
+    for name in ("m-1", "m-2", "m-3"):
+        await world.registry.agents.report(AgentReport(name, f"127.0.0.{name[-1]}"))
+    await world.registry.report_check("", "", ALIVE, "critical", "", node="m-3")
+
+    report = await world.get("/api/v1/cluster?limit=2")
+
+    assert (report["agent_count"], report["agents_down"]) == (3, 1)
+    assert [(each["name"], each["address"], each["is_alive"]) for each in report["agents"]] == [
+        ("m-3", "127.0.0.3", False),
+        ("m-1", "127.0.0.1", True),
+    ]
+    (details,) = report["details"].values()
+    assert (details["disk_bytes"], details["backups"]) == (None, None)

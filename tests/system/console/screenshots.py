@@ -1,0 +1,81 @@
+"""Take screenshots of every console page, on three real nodes with real traffic.
+
+Run ``python -m tests.system.console.screenshots FOLDER [--services 1000] [--seconds 180]``. The
+picture in the README is ``service-desktop.png``.
+"""
+
+import argparse
+import asyncio
+import resource
+import tempfile
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import httpx2
+
+from tests.system.console.browser import VIEWS, chromium, faults_of
+from tests.system.console.shop import SHOP, Shop, shop_of
+from tests.system.processes.cluster import ClusterProcesses
+
+SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
+
+
+async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
+    """Give the pages something to show: keys, a clean shutdown and a new version."""
+    for number in range(70):
+        body = {"key": f"config/flag-{number}", "value": "on", "revision": 0}
+        (await http.post("keys", json=body)).raise_for_status()
+    await asyncio.sleep(seconds / 4)
+    await (await shop.add("cart", 3, SHOP["cart"], "1.4.2")).deregister()
+    for number in (5, 6):
+        await shop.add("orders", number, SHOP["orders"]._replace(latency_ms=12), "2.15")
+    await asyncio.sleep(seconds * 3 / 4)
+
+
+def photograph(url: str, folder: Path, only: str) -> None:
+    with chromium() as page:
+        for screen, (width, height, scheme) in SCREENS.items():
+            page.set_viewport_size({"width": width, "height": height})
+            page.emulate_media(color_scheme=scheme)
+            for view in (*VIEWS, "service?service=stock", "dependencies?service=orders"):
+                name = view.replace("?service=orders", "", view in VIEWS)
+                name = "".join(each if each.isalnum() else "-" for each in name)
+                if only in name:
+                    page.goto(f"{url}#/{view}")
+                    page.wait_for_selector("main section")
+                    page.screenshot(path=folder / f"{name}-{screen}.png", full_page=True)
+                    print(name, screen, *faults_of(page)[:5], flush=True)
+
+
+async def run(cluster: ClusterProcesses, options: argparse.Namespace) -> None:
+    url = f"http://{cluster.nodes['a'].http}/"
+    async with AsyncExitStack() as stack:
+        http = await stack.enter_async_context(
+            httpx2.AsyncClient(base_url=f"{url}api/v1", timeout=60)
+        )
+        await cluster.leader()
+        shop = Shop(cluster.addresses, stack)
+        await shop.open(shop_of(options.services))
+        await deploy(shop, http, options.seconds)
+        await asyncio.to_thread(photograph, url, options.folder, options.only)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--services", type=int, default=len(SHOP))
+    parser.add_argument(
+        "--seconds", type=float, default=180, help="how long the traffic runs first"
+    )
+    parser.add_argument("--only", default="", help="a part of the names of the wanted pages")
+    options = parser.parse_args()
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    with tempfile.TemporaryDirectory() as directory:
+        cluster = ClusterProcesses(Path(directory), "--backup-dir", f"{directory}/backups")
+        with cluster.started():
+            asyncio.run(run(cluster, options))
+
+
+if __name__ == "__main__":
+    main()
