@@ -122,6 +122,7 @@ NATIVE: dict[str, tuple[int, object]] = {
     "detach": (wire.DETACH, "mine"),
     "resolve": (wire.RESOLVE, wire.Resolve("ten")),
     "watch": (wire.WATCH, wire.Watch("ten")),
+    "traffic": (wire.TRAFFIC, ("b", 5_000, {"s0": [("i0", "", (9, 1, {9: 8}))] * 200})),
     "checks": (wire.CHECKS, "ten"),
     "status": (wire.STATUS, None),
 }

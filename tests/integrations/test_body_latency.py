@@ -24,7 +24,7 @@ def test_response_time_includes_reads_but_not_pauses(monkeypatch: pytest.MonkeyP
 
     route = waypost.Balancer("static:orders=127.0.0.1:1")._router.find("orders")
     endpoint = route.service.begin(route.service.pool.pick()).endpoint
-    started = StartedCall(route.service, endpoint, 0)
+    started = StartedCall(route.service, endpoint, 0, endpoint.instance)
     for _ in open_body.OpenBody(route, started, "success").chunks(slow_chunks()):
         now_ns += 1_000
 
@@ -43,7 +43,9 @@ def test_cancellation_counts_only_if_the_body_had_stalled(
 
     route = waypost.Balancer("static:orders=127.0.0.1:1")._router.find("orders")
     endpoint = route.service.begin(route.service.pool.pick()).endpoint
-    body = open_body.OpenBody(route, StartedCall(route.service, endpoint, 0), "success")
+    body = open_body.OpenBody(
+        route, StartedCall(route.service, endpoint, 0, endpoint.instance), "success"
+    )
     with pytest.raises(KeyboardInterrupt):
         body.read(interrupted)
 

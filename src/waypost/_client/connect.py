@@ -16,6 +16,7 @@ from waypost._protocol.static_instances import is_static, parse_static
 from waypost.errors import Invalid
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
+TRAFFIC_VARIABLE: Final = "WAYPOST_REPORT_TRAFFIC"
 
 
 def connect(
@@ -24,6 +25,7 @@ def connect(
     timeout: float = TIMEOUT_S,
     connect_timeout: float = CONNECT_TIMEOUT_S,
     cache_dir: str | os.PathLike[str] | None = "auto",
+    report_traffic: bool | None = None,
 ) -> "Connector":
     """Create a client for a registry.
 
@@ -41,6 +43,8 @@ def connect(
         cache_dir: The directory that stores the last known instances of each service, for use while
             the registry is unreachable. "auto" uses ``waypost`` under ``$XDG_CACHE_HOME`` or
             ``~/.cache``. None disables the disk cache.
+        report_traffic: Whether to report the counts, errors and latencies of calls to the registry.
+            Defaults to True, unless ``$WAYPOST_REPORT_TRAFFIC`` is "0", "false", "no" or "off".
 
     Returns:
         A context manager that opens the client on entry and closes it on exit.
@@ -48,7 +52,7 @@ def connect(
     Raises:
         Invalid: The address is malformed, its file is unreadable, or a timeout is not positive.
     """
-    return Connector(connect_options(address, timeout, connect_timeout, cache_dir))
+    return Connector(connect_options(address, timeout, connect_timeout, cache_dir, report_traffic))
 
 
 def connect_options(
@@ -56,6 +60,7 @@ def connect_options(
     timeout: float = TIMEOUT_S,
     connect_timeout: float = CONNECT_TIMEOUT_S,
     cache_dir: str | os.PathLike[str] | None = "auto",
+    report_traffic: bool | None = None,
 ) -> ConnectOptions:
     """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
     if timeout <= 0 or connect_timeout <= 0:
@@ -66,19 +71,22 @@ def connect_options(
         )
     address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
     if is_static(address):
-        return ConnectOptions(addresses=(), static=parse_static(address))
+        return ConnectOptions(addresses=(), static=parse_static(address), reports_traffic=False)
     registry = parse_connection_string(address)
     if cache_dir == "auto":
         directory: Path | None = directory_default()
     else:
         directory = Path(cache_dir).expanduser() if cache_dir else None
-
+    if report_traffic is None:
+        setting = os.environ.get(TRAFFIC_VARIABLE, "").strip().lower()
+        report_traffic = setting not in ("0", "false", "no", "off")
     return ConnectOptions(
         addresses=registry.addresses,
         registry=registry,
         timeout_s=timeout,
         connect_timeout_s=connect_timeout,
         cache_dir=directory,
+        reports_traffic=report_traffic,
     )
 
 

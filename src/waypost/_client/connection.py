@@ -486,7 +486,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):
             await connect_to_node(connection, addresses, address.port, fingerprint, tls_began.set)
-            hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token)
+            hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token, traffic=True)
             body = await connection.start_request(wire.HELLO, wire.encode(hello))
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:

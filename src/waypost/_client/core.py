@@ -25,6 +25,7 @@ from waypost._client.service import LiveService
 from waypost._client.service_cache import ServiceCache
 from waypost._client.session import ClientSession
 from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_client
+from waypost._client.traffic import TrafficReporter
 from waypost._client.write_sender import WriteSender
 from waypost._protocol import wire
 from waypost.balance import PolicyName
@@ -81,6 +82,9 @@ class ClientCore:
             client_loop=self._client_loop,
             timeout_s=options.timeout_s,
         )
+        self.traffic: TrafficReporter | None = None
+        if options.reports_traffic:
+            self.traffic = TrafficReporter(self.channel, self._client_loop.loop)
         self._closing: asyncio.Task[None] | None = None
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
@@ -142,6 +146,7 @@ class ClientCore:
                 timeout_s=self.timeout_s,
                 near=near,
                 panic=panic,
+                traffic=self.traffic,
             )
             return made
 
@@ -209,6 +214,8 @@ class ClientCore:
         The instances stay registered for the grace period, so that another process can take them
         over.
         """
+        if self.traffic is not None:
+            self.traffic.close()
         await self.channel.close()
         self.disconnected()
         await self.close()
@@ -229,6 +236,8 @@ class ClientCore:
                 wanted = self.session.desired_state
                 held = [Registration(self.session, desired) for desired in wanted]
                 await asyncio.gather(*(_drained(registration, drain) for registration in held))
+            if self.traffic is not None:
+                self.traffic.close()
             self.requests.close()
             await self.session.close()
         finally:

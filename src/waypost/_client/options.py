@@ -32,3 +32,5 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The directory for cached instances, or None to cache them in memory only."""
     static: tuple[Instance, ...] | None = None
     """A fixed list of instances, for a client that runs without a registry."""
+    reports_traffic: bool = True
+    """Whether the client reports the counts and latencies of its calls."""

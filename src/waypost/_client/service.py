@@ -21,10 +21,12 @@ from waypost._client.last_resort import WHY_LAST_RESORT
 from waypost._client.live_views import LiveView
 from waypost._client.os_threads import OsLock
 from waypost._client.thread import ClientLoop, on_client_loop
+from waypost._client.traffic import FAILED, UNTIMED, TrafficReporter
 from waypost._protocol.queries import select
+from waypost._protocol.traffic import bucket_of
 from waypost.balance import Endpoint, Outcome, PolicyName, Pool
 from waypost.errors import Unavailable
-from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
+from waypost.model import SITE_KEY, Instance, Query, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost.client")
 
@@ -38,6 +40,7 @@ EMPTY_IDLE_S: Final = 30.0
 
 The time is shorter than ``IDLE_S``, because an empty view is of no use during an outage.
 """
+_NO_ERRORS: Final = frozenset(("success", "client_error", None))
 
 
 class Service:
@@ -153,6 +156,7 @@ class LiveService:
         timeout_s: float,
         near: str = "",
         panic: bool = False,
+        traffic: TrafficReporter | None = None,
     ) -> None:
         """Subscribe to a view.
 
@@ -161,6 +165,7 @@ class LiveService:
         self._client_loop = client_loop
         self.live_view = live_view
         self._query = query
+        self._traffic = traffic
         self._timeout_s = timeout_s
         self.records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
@@ -214,12 +219,37 @@ class LiveService:
                 )
         endpoint.in_flight += 1  # This needs no lock, as CPython 3.10+ won't switch threads here.
         self.in_flight += 1
-        return StartedCall(self, endpoint, self._clock_ns())
+        return StartedCall(self, endpoint, self._clock_ns(), endpoint.record.instance)
 
-    def end(
-        self, started: "StartedCall", outcome: Outcome | None, *, elapsed_ns: int | None = None
+    def count(
+        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None
+    ) -> None:
+        """Count an attempt for the next traffic report. This method takes no lock.
+
+        ``elapsed_ns`` is None if the duration says nothing about the instance.
+        """
+        traffic, instance = self._traffic, started.instance
+        if traffic is None or SITE_KEY in instance.meta:
+            return
+        if outcome not in _NO_ERRORS:
+            bucket = FAILED
+        else:
+            bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
+        key = self.live_view.service, instance.id, instance.version, bucket
+        traffic.attempts[key] += 1
+        if not traffic.is_scheduled:
+            traffic.schedule()
+
+    def end(self, started: "StartedCall", outcome: Outcome | None, *, is_timed: bool = True) -> int:
+        """Count a call, pass its outcome to the pool, and return its duration in nanoseconds."""
+        elapsed_ns = self.learn(started, outcome)
+        self.count(started, outcome, elapsed_ns if is_timed else None)
+        return elapsed_ns
+
+    def learn(
+        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None = None
     ) -> int:
-        """Record the outcome of a call, and return its duration in nanoseconds.
+        """Pass the outcome of a call to the pool, and return its duration in nanoseconds.
 
         ``outcome`` is None if the caller abandoned the call. ``elapsed_ns`` defaults to the time
         since the call began.
@@ -239,8 +269,9 @@ class LiveService:
                 self._client_loop.soon(partial(self.live_view.last_resort.skip, endpoint.id))
         return elapsed_ns
 
-    def release(self, started: "StartedCall") -> None:
-        """Stop tracking a call without recording an outcome or a duration."""
+    def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
+        """Count a call, and stop tracking it without affecting the choice of instances."""
+        self.count(started, None, self._clock_ns() - started.began_ns if is_timed else None)
         with self._lock:
             self.in_flight -= 1
             self.pool.abandon(started.endpoint)
@@ -287,6 +318,8 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     service: LiveService
     endpoint: Endpoint
     began_ns: int
+    instance: Instance
+    """The instance as it was registered when the call began."""
 
 
 class ServiceCall:

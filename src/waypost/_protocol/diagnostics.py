@@ -82,6 +82,40 @@ class PastService(msgspec.Struct, frozen=True):
     """
 
 
+class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
+    """The attempts that consumers have reported for about the last 30 seconds."""
+
+    rate: float
+    """The number of attempts per second."""
+    error_rate: float
+    """The share of the attempts that failed, from 0 to 1."""
+    p50_ms: float | None
+    """The median latency of the attempts that did not fail, or None if there are none."""
+    p99_ms: float | None
+    requests: int
+    errors: int
+
+
+class TrafficSummary(TrafficFigures, frozen=True, gc=False):
+    """The current traffic of a service."""
+
+    sparkline: list[float | None]
+    """The rate in steps of 10 seconds during the last 5 minutes, with None for no reports."""
+    is_disputed: bool
+    """Whether one identity reports very different errors or latencies than the others."""
+    is_partial: bool
+    """Whether the node has dropped some reported data to stay within its memory limits."""
+
+
+class TrafficSeries(msgspec.Struct, frozen=True, gc=False):
+    """The traffic over time. A value is None if there were no reports for its time."""
+
+    rate: list[float | None]
+    error_rate: list[float | None]
+    p50_ms: list[float | None]
+    p99_ms: list[float | None]
+
+
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The instance counts of a service. All counts may be zero."""
 
@@ -90,6 +124,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     pickable: int
     by_health: dict[str, int]
     """The number of instances in each health state, with ``suspect`` as an additional state."""
+    traffic: TrafficSummary | None = None
+    """The current traffic, or None if no consumer reports any."""
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

@@ -22,6 +22,10 @@ REPORT_S: Final = 5.0
 
 The interval lets a rollout react within seconds, and keeps thousands of consumers cheap.
 """
+ROWS_PER_REPORT_MAX: Final = 200
+"""The maximum number of instances in one frame, so that a node processes a frame quickly."""
+REPORT_BYTES_MAX: Final = 256 << 10
+"""The maximum size of a report, which leaves room for full histograms and long names."""
 
 
 def bucket_of(elapsed_ns: int) -> int:
@@ -31,7 +35,7 @@ def bucket_of(elapsed_ns: int) -> int:
     return min(BUCKETS - 1, 1 + int(BUCKETS_PER_DOUBLING * log2(elapsed_ns / _FIRST_BOUND_NS)))
 
 
-def upper_bound_s(bucket: int) -> float:
+def upper_bound_s(bucket: float) -> float:
     """Return the latency at which a bucket ends, in seconds."""
     return _FIRST_BOUND_NS / 1e9 * 2.0 ** (bucket / BUCKETS_PER_DOUBLING)
 
@@ -45,7 +49,8 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     latency: dict[int, int] = {}
     """The number of attempts in each bucket, without the errors. Empty buckets are omitted.
 
-    An attempt that the consumer abandoned counts with the time that the consumer waited.
+    An attempt that the consumer abandoned counts with the time that the consumer waited. A gRPC
+    stream is in no bucket, because the application decides how long it lasts.
     """
 
     def add(self, other: "Counts") -> None:
@@ -64,3 +69,24 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
             if left <= 0:
                 return bucket
         return None
+
+
+class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
+    """The attempts that one instance received while it had one version."""
+
+    id: str
+    version: str
+    counts: Counts
+
+
+class TrafficReport(msgspec.Struct, array_like=True, gc=False):
+    """The body of a ``TRAFFIC`` frame."""
+
+    consumer: str
+    """The name of the client program, as in ``Watch``."""
+    period_ms: int
+    """The length of the period that the report covers, which ends when the report is sent."""
+    services: dict[str, list[InstanceCounts]]
+
+
+decode_report: Final = msgspec.msgpack.Decoder(TrafficReport).decode

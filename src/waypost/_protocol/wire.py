@@ -96,6 +96,11 @@ AGENT_TUNNEL: Final = 28
 
 The body is ``AgentTunnel``. The agent sends its first HTTP request after the response.
 """
+TRAFFIC: Final = 30
+"""The frame kind with which a consumer reports its attempts, if ``Welcome.traffic_ms`` is set.
+
+The body is a ``TrafficReport`` (see ``traffic``), and the response is a ``PACE`` frame.
+"""
 
 # Frames sent by either side
 PING: Final = 16
@@ -121,9 +126,9 @@ SUPERSEDED: Final = 47
 PIECE: Final = 48
 ALLOWED: Final = 49
 PACE: Final = 50
-"""The frame kind with which a node acknowledges a load report (a ``LOAD`` frame).
+"""The frame kind with which a node acknowledges a ``LOAD`` or ``TRAFFIC`` frame.
 
-The body is the number of milliseconds until the client should send its next load report.
+The body is the number of milliseconds until the client should send its next report of that kind.
 """
 WEIGHTS: Final = 51
 WHICH: Final = 52
@@ -184,6 +189,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     token: str = ""
     """The token that authenticates the connection, or "" for an anonymous client."""
+    traffic: bool = False
+    """Whether the client understands ``Welcome.traffic_ms``."""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -213,6 +220,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The age of the node's data if the node has no quorum, and otherwise 0."""
     public_host: str = ""
     """The host at which other machines reach the node, if the client connects over loopback."""
+    traffic_ms: int = 0
+    """The interval between traffic reports, or 0 if the node does not accept them."""
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -225,6 +225,7 @@ class Server:
                 public_host=_public_host(config.host, advertised),
                 keys_bytes_max=config.keys_bytes_max,
                 runs_scripts=config.check_scripts,
+                collects_traffic=config.traffic,
                 has_users_certificate=config.tls_files is not None,
                 limits=config.limits,
             )

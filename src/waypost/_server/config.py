@@ -71,6 +71,8 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The networks that health checks may connect to, or None for the default."""
     check_scripts: bool = False
     """Whether health checks may run scripts on this node."""
+    traffic: bool = True
+    """Whether the node accepts traffic reports."""
 
     @property
     def effective_https_port(self) -> int | None:

@@ -125,6 +125,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.RESOLVE: {"resolve orders", "register orders", "operate orders"},
     wire.WATCH: {"resolve orders", "register orders", "operate orders"},
     wire.EXPIRED: {"resolve orders", "register orders", "operate orders"},
+    wire.TRAFFIC: {"resolve orders", "register orders", "operate orders"},
     wire.CHECKS: {"register orders", "operate orders"},
     wire.DRAIN: {"register orders", "operate orders"},
     wire.VERIFY: {"register orders", "operate orders"},

@@ -375,6 +375,10 @@ NATIVE: dict[int, list[object]] = {
     wire.DRAIN: [wire.Drain("odd", ID, 0)],
     wire.VERIFY: [wire.Verify("odd", ID)],
     wire.LOAD: [LoadReport("odd", ID, 10**9, 10**9, 1e9, 1e9, NUMBER_MAX)],
+    wire.TRAFFIC: [
+        (TEXT, 2**32 - 1, {name: [(ID, "", (10**8, 10**7, {0: 1, 63: 10**7}))] * 200})
+        for name in ("odd", "orders")
+    ],
     wire.CHECKS: ["odd"],
     wire.EXPIRED: ["orders"],
     wire.INSPECT: [

@@ -299,6 +299,11 @@ API_OPTIONS: Final = (
         "through the HTTP port. A secured registry accepts script checks only through "
         "its Unix socket.",
     ),
+    click.option(
+        "--traffic/--no-traffic",
+        default=True,
+        help="Collect the traffic metrics that consumers report. Rollouts need them.",
+    ),
 )
 ETCD_OPTIONS: Final = (
     click.option(

@@ -401,6 +401,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
     wire.EXPIRED: _may_see,
+    wire.TRAFFIC: _may_see,
     # Reading checks requires write access, because check targets and output may contain passwords.
     wire.CHECKS: _may_change,
     wire.DRAIN: _may_change,

@@ -42,6 +42,8 @@ STAGE: Final = "stage a secret"
 """The RPC that sends a new cluster secret to a node, or checks if the node has that secret."""
 UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
+TRAFFIC: Final = "traffic"
+"""The one-way RPC that relays the traffic reports of a node's clients."""
 
 RESPONSE_TIMEOUT_S: Final = 3.0
 """The default timeout for a call to a peer.

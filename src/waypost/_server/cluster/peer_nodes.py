@@ -10,12 +10,19 @@ import msgspec
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
 from waypost._consensus.storage.snapshots import SnapshotStore
-from waypost._protocol.versions import Build
+from waypost._protocol.versions import V3, Build
 from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
-from waypost._server.cluster.peer_calls import LOAD, RENEW, RESPONSE_TIMEOUT_S, SEEN, PeerCalls
+from waypost._server.cluster.peer_calls import (
+    LOAD,
+    RENEW,
+    RESPONSE_TIMEOUT_S,
+    SEEN,
+    TRAFFIC,
+    PeerCalls,
+)
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
@@ -98,6 +105,8 @@ class Cluster:
         self.calls.serve(SEEN, self._seen)
         self.serve(LOAD, self._take_load)
         self.serve(REPORT, partial(handle_peer_call, node))
+        self.serve(TRAFFIC, node.traffic.take_relayed)
+        node.traffic.relay = self._relay_traffic
         node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
         node.attach_peers(self)
@@ -198,6 +207,11 @@ class Cluster:
         body = peer_frames.encode(reports)
         for hello in self.peers.present:
             self.calls.send_oneway(hello.nid, LOAD, body)
+
+    def _relay_traffic(self, body: bytes) -> None:
+        for hello in self.peers.present:
+            if hello.build.max_cluster_version >= V3:
+                self.calls.send_oneway(hello.nid, TRAFFIC, body)
 
     async def _take_load(self, _: int, body: bytes) -> bytes:
         for load in _decode_reports(body):

@@ -39,6 +39,7 @@ from waypost._server.registry.sessions.leases import OwnedSession, SessionConnec
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.ticker import Ticker
+from waypost._server.registry.traffic.reports import Traffic
 from waypost._server.registry.writes.admission import Admission, Kind
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.pending import AwaitedWrites
@@ -93,6 +94,9 @@ class Node:
         self.replica = Replica(catalog)
         self.observers = Observers(catalog, clock())
         self.load_rounds = LoadRounds()
+        self.traffic = Traffic(
+            lambda: self.catalog, clock, wall_ms, is_collected=self.settings.collects_traffic
+        )
         self.startup = Startup(clock())
         self.writes = WriteQueue(self.replica, clock, wall_ms, asyncio.get_running_loop())
         self.offer = self.writes.offer
@@ -206,6 +210,7 @@ class Node:
         """Reject new requests, wait for the writes that are in progress, and close the log."""
         self.is_stopping = True
         self.load_rounds.close()
+        self.traffic.close()
         self.ticker.stop()
         if self._engine is not None:
             self.writes.flush()
@@ -430,6 +435,7 @@ class Node:
         if self.expired_instances:
             self.expired_instances.forget_old(self.writes.cluster_ms(now))
         self.cluster_version.tick()
+        self.traffic.tick()
         if self.audit_trail is not None:
             self.audit_trail.tick()
         if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:

@@ -26,6 +26,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The size limit of the key-value store."""
     runs_scripts: bool = False
     """Whether local programs may register checks that run scripts on this machine."""
+    collects_traffic: bool = True
+    """Whether the node accepts traffic reports."""
     has_users_certificate: bool = False
     """Whether the TLS listeners use an operator-provided certificate instead of the built-in one.
     """

@@ -66,6 +66,8 @@ class BalancedCall(ABC, Generic[_R]):
     """
     needs_tls = False
     """Whether the caller requires TLS, even from instances that do not declare it."""
+    is_timed = True
+    """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
     not_before_s = 0.0
     """The time before which a server has forbidden another attempt, on any instance."""
     _last_response: _R | Exception | None = None
@@ -180,7 +182,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def end(self, started: StartedCall, outcome: Outcome | None, error: str = "") -> None:
         """Record the outcome of an attempt, which is None if the caller stopped waiting."""
-        elapsed_s = started.service.end(started, outcome) / 1e9
+        elapsed_s = started.service.end(started, outcome, is_timed=self.is_timed) / 1e9
         if outcome == "success" and self.is_idempotent:
             self.route.note_time(elapsed_s)
         if self._report is not None:
@@ -189,7 +191,7 @@ class BalancedCall(ABC, Generic[_R]):
 
     def release(self, started: StartedCall, error: str) -> None:
         """End an attempt without recording it as a success or a failure of the instance."""
-        started.service.release(started)
+        started.service.release(started, is_timed=self.is_timed)
         if self._report is not None:
             self._attempt_reports[started].error = error
 
@@ -231,8 +233,10 @@ class BalancedCall(ABC, Generic[_R]):
         ):
             self.end(started, outcome)
         else:  # This is an inlined ``LiveService.release``.
+            service = started.service
             endpoint.in_flight -= 1
-            started.service.in_flight -= 1
+            service.in_flight -= 1
+            service.count(started, outcome, int(now_s * 1e9) - started.began_ns)
         return None
 
     def after_error(self, started: StartedCall, error: BaseException) -> Endpoint | None:

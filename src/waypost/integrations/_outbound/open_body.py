@@ -5,7 +5,7 @@ Invariants:
 - The attempt ends exactly once: when the body is complete, breaks, is closed or is dropped.
 - Ending it takes no lock and writes no log. The libraries close responses in finalizers, which can
   run in any thread, even in the middle of an update of the pool. The outcome is therefore queued,
-  and the next call to the service records it.
+  and the next call to the service passes it to the pool. The traffic report counts it at once.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 class OpenBody:
     """An attempt whose response headers have arrived, and whose body has not ended yet."""
 
-    __slots__ = ("_open", "_outcome", "_report", "_route", "_waited_ns")
+    __slots__ = ("_headers_ns", "_open", "_outcome", "_report", "_route", "_waited_ns")
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class OpenBody:
         self._route, self._report = route, report
         self._outcome: Outcome | None = outcome
         self._open = [started]  # ``pop`` is atomic, so only one thread can end the attempt.
-        self._waited_ns = monotonic_ns() - started.began_ns
+        self._waited_ns = self._headers_ns = monotonic_ns() - started.began_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
 
     def read(self, read: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
@@ -121,8 +121,11 @@ class OpenBody:
         started.endpoint.in_flight -= 1
         started.service.in_flight -= 1
         if self._outcome is not None:
-            if waited_ns is None and outcome is None:
-                waited_ns = monotonic_ns() - started.began_ns
+            # The reported latency ends with the headers, unless the caller gave up on the body.
+            latency_ns = self._headers_ns if outcome else monotonic_ns() - started.began_ns
+            started.service.count(started, outcome, latency_ns)
+            if outcome is None:
+                waited_ns = latency_ns
             self._route.ended.append((started, outcome, waited_ns))
 
     __del__ = close

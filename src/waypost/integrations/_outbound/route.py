@@ -112,9 +112,9 @@ class Route:
                 started, outcome, waited_ns = self.ended.popleft()
             except IndexError:  # Another thread has taken the last entry.
                 return
-            started.endpoint.in_flight += 1  # ``end`` expects a call that is still in flight.
+            started.endpoint.in_flight += 1  # ``learn`` expects a call that is still in flight.
             self.service.in_flight += 1
-            self.service.end(started, outcome, elapsed_ns=waited_ns)
+            self.service.learn(started, outcome, waited_ns)
 
     def note_time(self, elapsed_s: float) -> None:
         self.slowest_s = max(self.slowest_s, elapsed_s)

@@ -313,6 +313,7 @@ class GrpcCall(BalancedCall[Any]):
 
     def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
         """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
+        self.is_timed = self.method.kind == "unary_unary"
         if (started := self._opened) is None:
             pass
         elif code is None:

@@ -52,6 +52,7 @@ def random_frames(rng: random.Random) -> list[bytes]:
         (wire.WRITE, [SetHealth(service, instance.id, "critical", "because")]),
         (wire.LIST, None),
         (wire.LOAD, (service, instance.id, 1, 0, 0.1)),
+        (wire.TRAFFIC, ("fuzz", 5_000, {service: [(instance.id, "", (3, 1, {7: 2}))]})),
         (wire.INSPECT, wire.Inspect(rng.choice(["history", "at", "overview"]), service)),
         (wire.STATUS, None),
         (wire.CERTIFICATE, None),
@@ -249,6 +250,7 @@ async def test_hostile_clients_do_not_disturb_other_clients(
 
 RESPONSES = {
     wire.LOAD: {wire.PACE},
+    wire.TRAFFIC: {wire.PACE},
     wire.INSPECT: {wire.PIECE},
     wire.HELLO: {wire.WELCOME},
     wire.WRITE: {wire.OUTCOMES},

@@ -154,7 +154,7 @@ async def test_a_body_that_cannot_be_read_is_refused_and_the_connection_stays_us
     [
         (wire.WRITE, [[*msgspec.to_builtins(Reg(ORDERS)), "DEEP"]]),
         (wire.RESOLVE, [*msgspec.to_builtins(wire.Resolve("orders")), "DEEP"]),
-        (wire.HELLO, [1, "", "", "", "DEEP"]),
+        (wire.HELLO, [*msgspec.to_builtins(wire.Hello(1)), "DEEP"]),
     ],
 )
 async def test_a_body_nested_deeper_than_any_stack_is_refused(

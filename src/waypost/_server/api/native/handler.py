@@ -47,10 +47,11 @@ from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import SEVERITIES, CheckState, validate_checks
 from waypost._protocol.ip import is_loopback
+from waypost._protocol.traffic import REPORT_BYTES_MAX, decode_report
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
-from waypost._server.catalog.permissions import session_of
+from waypost._server.catalog.permissions import may_request, session_of
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
@@ -62,6 +63,7 @@ from waypost._server.registry.operations.incarnations import with_new_incarnatio
 from waypost._server.registry.operations.overrides import validate_override
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.scheduler import Priority, scheduler
+from waypost._server.registry.traffic.reports import validate_report
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.replica import Owner
 from waypost._server.registry.writes.validation import validate_sizes
@@ -133,6 +135,7 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.DRAIN,
     wire.VERIFY,
     wire.LOAD,
+    wire.TRAFFIC,
     wire.AGENT_REPORT,
     wire.AGENT_DNS,
 )
@@ -417,11 +420,7 @@ class RequestHandler:
             case wire.LIST:
                 self._list(frame_id, wire.decode_number(body) if body else 0)
             case wire.CHECKS:
-                service = validate_service(wire.decode_text(body))
-                self._require(kind, "list the checks of", service)
-                self._respond_later(
-                    frame_id, wire.CHECKED, lambda: checked_of(self._reads, service)
-                )
+                self._checks(frame_id, validate_service(wire.decode_text(body)))
             case wire.WATCH:
                 self._watches.begin(
                     frame_id, _bounded(wire.decode_watch(body)), self._principal, self._reads
@@ -441,6 +440,8 @@ class RequestHandler:
                 self._respond_later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
+            case wire.TRAFFIC:
+                self._traffic(frame_id, body)
             case wire.AGENT_REPORT | wire.AGENT_DNS:
                 self._for_agent(kind, frame_id, body)
             case wire.CLUSTER:
@@ -469,6 +470,10 @@ class RequestHandler:
                     "or see docs/protocol.md.",
                     field="kind",
                 )
+
+    def _checks(self, frame_id: int, service: str) -> None:
+        self._require(wire.CHECKS, "list the checks of", service)
+        self._respond_later(frame_id, wire.CHECKED, lambda: checked_of(self._reads, service))
 
     def _for_agent(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind == wire.AGENT_REPORT:
@@ -524,6 +529,25 @@ class RequestHandler:
             rounds.report(replace(load, service=service))
         self._connection.send(wire.PACE, frame_id, wire.encode(round(rounds.round_s * 1000)))
 
+    def _traffic(self, frame_id: int, body: bytes) -> None:
+        if len(body) > REPORT_BYTES_MAX:
+            raise Invalid(
+                f"The report has {len(body)} bytes. Send at most {REPORT_BYTES_MAX} per frame.",
+                field="services",
+            )
+        report, principal, traffic = decode_report(body), self._principal, self._node.traffic
+        validate_report(report)
+        services, denied = {validate_service(n): rows for n, rows in report.services.items()}, []
+        if principal is not None and principal.is_limited:
+            denied = [n for n in services if not may_request(principal.identity, wire.TRAFFIC, n)]
+        # A grant that was withdrawn must not hide the client's calls to other services.
+        report.services = {name: rows for name, rows in services.items() if name not in denied}
+        report.consumer = self._watches.consumer_name(principal, report.consumer[:128])
+        traffic.report(principal.identity.name if principal and principal.has_token else "", report)
+        for name in denied:
+            self._require(wire.TRAFFIC, "report the traffic to", name)
+        self._connection.send(wire.PACE, frame_id, wire.encode(traffic.interval_ms))
+
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
         if hello.version < 1:
             raise ProtocolViolation(
@@ -572,6 +596,7 @@ class RequestHandler:
             self._reads.site_names,
             self._node.age_ms if self._node.is_cut_off else 0,
             self._node.settings.public_host if is_loopback(self._client_address) else "",
+            self._node.traffic.interval_ms if hello.traffic else 0,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 

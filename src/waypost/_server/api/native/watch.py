@@ -228,13 +228,9 @@ class NativeWatches:
         ):
             self._node.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
-            consumer = (
-                principal.identity.name
-                if principal and principal.has_token
-                else watch.consumer[:128]
-            )
+            name = partial(self.consumer_name, principal, watch.consumer[:128])
             request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
-            native.consumer = Consumer(lambda: self._own_service() or consumer, request_sample)
+            native.consumer = Consumer(name, request_sample)
             self._node.observers.consumers.add(service, native.consumer)
 
     def _resume_at(self, watch: wire.Watch) -> int:
@@ -251,11 +247,13 @@ class NativeWatches:
             return 0
         return watch.since
 
-    def _own_service(self) -> str:
-        """Return the first service that this client registered, or "" if there is none."""
+    def consumer_name(self, principal: Principal | None, claimed: str) -> str:
+        """Return the client's first registered service, or else its identity or its own name."""
         session_id = self._connection.handler.session
         session = self._node.catalog.sessions.find(session_id) if session_id else None
-        return session.held[0] if session is not None and session.held else ""
+        if session is not None and session.held:
+            return session.held[0]
+        return principal.identity.name if principal and principal.has_token else claimed
 
     def on_choice(self, watch_id: int, body: bytes) -> None:
         native = self._open.get(watch_id)

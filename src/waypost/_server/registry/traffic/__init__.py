@@ -1,0 +1,1 @@
+"""The traffic that consumers report, which nodes aggregate outside the log."""
